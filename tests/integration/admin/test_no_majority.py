@@ -92,7 +92,8 @@ async def test_keeper_reports_up_when_a_fill_restores_the_majority(caplog):
         await vol.admin.accept("x")
         await mirror.stop("b")
         await anyio.sleep(5)
-        await vol.graph.node("mirror").resync_markers.end([0])  # the last step of a fill
+        mirror = vol.graph.node("mirror")
+        await mirror.resync_markers.end(mirror.replicas, [0])  # the last step of a fill
         await anyio.sleep(1)
         events = [facts["event"] for facts in map(event_fields, caplog.records) if facts]
         assert events[-2:] == ["down", "up"]

@@ -63,8 +63,8 @@ async def heal_during_outage() -> None:
 def one_replica_blames_new_brick() -> Iterator[None]:
     real = reconfigure.blame_everything
 
-    async def mutated(afr: Any, child: int, witnesses: Collection[int], **options: bool) -> None:
-        await real(afr, child, {min(witnesses)}, **options)
+    async def mutated(afr: Any, locks: Any, child: int, witnesses: Collection[int], **options: bool) -> None:
+        await real(afr, locks, child, {min(witnesses)}, **options)
 
     with mock.patch.object(reconfigure, "blame_everything", mutated):
         yield

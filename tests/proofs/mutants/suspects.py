@@ -206,7 +206,7 @@ def blames_suspects_on_disk() -> Iterator[None]:
     async def mutated(afr: Afr) -> None:
         await before(afr)
         for child in sorted(afr.suspects.rebuilding):
-            await blame_everything(afr, child, afr.replicas.up - afr.suspects.children)
+            await blame_everything(afr, afr.replicas, child, afr.replicas.up - afr.suspects.children)
 
     with mock.patch.object(sweep, "before_full_heal", mutated):
         yield

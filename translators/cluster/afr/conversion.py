@@ -2,18 +2,22 @@
 
 Both directions pass through the state in which every brick is marked `CONVERTING`, and no client uses such a brick. An
 interrupted conversion is therefore unambiguous: the volume is strict if any brick is still, or already, marked so.
+
+A conversion locks all roots, and stops when it loses one. Another may then have finished, and the volume may be in use.
 """
 
 from __future__ import annotations
 
 import errno
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from functools import partial
 from itertools import product
 from typing import ClassVar
 
 import attrs
 
-from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Event, Gfid, Graph, Loc, State, Translator
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Answers, Call, ChildDown, Event, Gfid, Graph, Loc, State, Translator
 from volgraph.graph.graph import own_nodes
 from volgraph.graph.helpers import entries_of
 from volgraph.graph.replies import DIRECTORY
@@ -44,6 +48,8 @@ from volgraph.translators.storage.strict_mode import (
 from .afr import Afr
 from .mirror import superblock
 from .mirror.changelog import Field
+from .mirror.lock_types import InodeLock
+from .mirror.locks.held import LockedBrick
 from .mirror.members import Reject, Rejection
 from .mirror.membership.mode import CONVERT, conflict_with, mode_refusal
 from .mirror.membership.naming import Names, choose_names
@@ -52,6 +58,7 @@ from .strict.holds import DIRTY_KEY
 
 CALL = Call(pid=INTERNAL_PID)
 ALL_XATTRS = CALL.with_xdata({"list-xattr": 1})
+LOCK_DOMAIN = "volgraph-convert"
 HEAL_FIRST = Remedy(
     f"give strict-writes its former value in {SPEC} until the volume is healthy; to see what it needs",
     ("volgraph", "status", SPEC),
@@ -74,11 +81,15 @@ class Converter(Translator, ModeUser):
 
     _stored_name: str = attrs.field(default="", init=False)
     """The mirror's name on its bricks, which `modes` finds."""
+    _outages: list[str] = attrs.field(factory=list, init=False)
+    """The names of the bricks that have gone down, in order."""
 
     children_allowed: ClassVar[tuple[int, int | None]] = (1, None)
 
     def notify(self, event: Event) -> None:
         self.state = State.UP  # `modes` checks the children
+        if isinstance(event, ChildDown):
+            self._outages.append(event.source.name)
         if not event.rises:
             super().notify(event)
 
@@ -106,33 +117,66 @@ class Converter(Translator, ModeUser):
     async def settle(self) -> list[Mode | None]:
         """Complete or undo an interrupted conversion, and return the `modes`."""
         modes = await self.modes()
-        converting = [brick for brick, mode in zip(self.children, modes, strict=True) if mode is Mode.CONVERTING]
         has_marked_format = any(kind_of(brick) is BrickKind.STRICT for brick in self.children)
-        if converting:
-            await self.require_unused()  # the conversion may still be running
-        if Mode.STRICT in modes:
-            await self._mark(converting, Mode.STRICT)
-        elif converting or has_marked_format:
-            await self._revert(converting)
+        if Mode.CONVERTING not in modes and (Mode.STRICT in modes or not has_marked_format):
+            return modes
+        async with self._locked() as bricks:
+            modes = await self.modes()  # another conversion may have run before the locks were granted
+            converting = [brick for brick, mode in zip(bricks, modes, strict=True) if mode is Mode.CONVERTING]
+            if converting:
+                await self.require_unused()  # earlier releases convert without a lock
+            if Mode.STRICT in modes:
+                await self._mark(converting, Mode.STRICT)
+            else:
+                await _revert(bricks, converting)
         return await self.modes()
 
     async def convert(self, to_strict: bool) -> None:
         """Convert a volume that has just been healed. Raise EBUSY, and keep its mode, if it has been used since."""
+        await self.modes()  # for its report of a brick that is offline
+        async with self._locked() as bricks:
+            await self._convert(bricks, to_strict)
+
+    async def _convert(self, bricks: Sequence[Translator], to_strict: bool) -> None:
         if any(mode is not (None if to_strict else Mode.STRICT) for mode in await self.modes()):
             raise refusal(errno.EBUSY, f"another process has changed the mode of {self.name}", Remedy("", CONVERT))
         await self._require_idle()
         # Check again once no client can join, but while `settle` would still restore the old mode.
-        await self._mark(self.children if to_strict else self.children[1:], Mode.CONVERTING)
+        await self._mark(bricks if to_strict else bricks[1:], Mode.CONVERTING)
         try:
             await self._require_idle()
         except OSError:
-            await (self._revert(()) if to_strict else self._mark(self.children, Mode.STRICT))
+            await (_revert(bricks, ()) if to_strict else self._mark(bricks, Mode.STRICT))
             raise
         if to_strict:
-            await self._mark(self.children, Mode.STRICT)
+            await self._mark(bricks, Mode.STRICT)
         else:
-            await self._mark(self.children[:1], Mode.CONVERTING)
-            await self._revert(self.children)
+            await self._mark(bricks[:1], Mode.CONVERTING)
+            await _revert(bricks, bricks)
+
+    @asynccontextmanager
+    async def _locked(self) -> AsyncIterator[Sequence[Translator]]:
+        """Lock all roots, and yield the bricks to change. Raise EBUSY if another conversion has a lock."""
+        lock, call = InodeLock.for_metadata(ROOT_LOC), Call(pid=INTERNAL_PID, lk_owner=bytes(self.seams.new_gfid()))
+        check, answers = partial(self._require_no_outage, len(self._outages)), Answers[object]()
+        try:
+            lock.take(answers, self.children, call, LOCK_DOMAIN, wait=False)
+            for outcome in await answers.all():
+                if outcome.errno == errno.EAGAIN:
+                    fact = f"another process is converting {self.name}"
+                    raise refusal(errno.EBUSY, fact, Remedy("once it has exited", CONVERT))
+                if outcome.error is not None:
+                    raise outcome.error
+            yield [LockedBrick(brick.name, [brick], check=check) for brick in self.children]
+        finally:
+            lock.unlock(answers := Answers(), self.children, call, LOCK_DOMAIN)
+            await answers.all()
+
+    def _require_no_outage(self, since: int) -> None:
+        if lost := self._outages[since:]:
+            raise refusal(
+                errno.ENOTCONN, f"{lost[0]} went offline during the conversion", Remedy("to finish it", CONVERT)
+            )
 
     async def require_unused(self) -> None:
         """Raise EBUSY if a server has another client, and EINVAL if it does not support the mode."""
@@ -155,15 +199,16 @@ class Converter(Translator, ModeUser):
             await brick.setxattr(CALL, ROOT_LOC, ModeMarker(mode, self._stored_name).xattrs)
             await synced(brick)
 
-    async def _revert(self, with_records: Sequence[Translator]) -> None:
-        """Remove what the mode has stored on these bricks, and only then the markers of all."""
-        for brick in with_records:
-            await _destroy_parked(brick)
-            await _remove_records(brick)
-            await synced(brick)
-        for brick in self.children:
-            await _remove(brick, ROOT_GFID, MODE_KEY)
-            await synced(brick)
+
+async def _revert(bricks: Sequence[Translator], with_records: Sequence[Translator]) -> None:
+    """Remove what the mode has stored on those `with_records`, and only then the markers of all bricks."""
+    for brick in with_records:
+        await _destroy_parked(brick)
+        await _remove_records(brick)
+        await synced(brick)
+    for brick in bricks:
+        await _remove(brick, ROOT_GFID, MODE_KEY)
+        await synced(brick)
 
 
 async def _has_counters(brick: Translator) -> bool:

@@ -18,7 +18,6 @@ from volgraph.graph import (
     Iatt,
     Loc,
     LookedUp,
-    Outcome,
     Translator,
     Xdata,
     children_first,
@@ -36,6 +35,7 @@ from volgraph.translators.common.cluster import Remembered, UnreachableFile, fet
 from volgraph.translators.storage.changelog import XATTROP_KEY
 
 from ..mirror.changelog import NO_REPLICAS, Changelog, Keys, Kind, hide_foreign_blame
+from ..mirror.locks.held import HeldLocks
 from ..mirror.query import UNAVAILABLE, Lookups, copies_of, query
 from ..mirror.quorum import Copy, combined_error, conflict, file_arbiters, unblamed
 from ..mirror.replica_set import ReplicaSet
@@ -350,18 +350,17 @@ def offering_gfid(call: Call, gfid: Gfid, namesakes: Iterable[Iatt]) -> Call:
     return call.with_xdata({"gfid-req": gfid, NAMESAKES_KEY: packed} if packed else {"gfid-req": gfid})
 
 
-async def offer_gfid(
-    call: Call, loc: Loc, gfid: Gfid, outcomes: Iterable[Outcome[LookedUp]]
-) -> list[Outcome[LookedUp]]:
+async def offer_gfid(locks: HeldLocks, call: Call, loc: Loc, gfid: Gfid, outcomes: Lookups) -> Lookups:
     """Offer `gfid` to each child whose lookup found an object without one, and return the updated outcomes.
 
     The children take turns, so that each can compare its file with those that already have the gfid.
     """
-    updated = list(outcomes)
-    for index, outcome in enumerate(updated):
+    updated = Lookups(outcomes)
+    for child, outcome in outcomes.items():
         if outcome.errno == errno.ENODATA:
-            offering = offering_gfid(call, gfid, [each.value.iatt for each in updated if each.value is not None])
-            (updated[index],) = await fan_out([outcome.child], Translator.lookup, offering, loc)
+            namesakes = [each.value.iatt for each in updated.values() if each.value is not None]
+            offering = offering_gfid(call, gfid, namesakes)
+            (updated[child],) = await fan_out([locks.node(child)], Translator.lookup, offering, loc)
     return updated
 
 

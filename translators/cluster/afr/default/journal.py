@@ -45,7 +45,7 @@ from volgraph.translators.common.missed_changes import (
 from ..mirror.changelog import CONTENTS, COUNTERS, Changelog, Journal, Kind
 from ..mirror.journal import NO_JOURNAL, Support, journal_page, journal_support, read_journal
 from ..mirror.lock_types import EntryLock
-from ..mirror.locks.held import held
+from ..mirror.locks.held import HeldLocks, held
 from ..mirror.query import UNAVAILABLE, copies_of
 from ..mirror.quorum import Copy
 from ..mirror.scan import find_on, probe
@@ -286,9 +286,16 @@ async def _blamed(afr: DefaultMirror, call: Call, gfid: Gfid, witness: int) -> l
     return [child for child in everyone if any(copy.record.pending[child])]
 
 
-async def forget(afr: DefaultMirror, call: Call, gfid: Gfid, copies: Iterable[int], witnesses: Iterable[int]) -> None:
-    """Delete an object's journal entries for replicas that have been healed."""
-    nodes = [afr.children[witness] for witness in sorted(witnesses)]
+async def forget(
+    afr: DefaultMirror,
+    call: Call,
+    gfid: Gfid,
+    copies: Iterable[int],
+    witnesses: Iterable[int],
+    locks: HeldLocks | None = None,
+) -> None:
+    """Delete an object's journal entries for replicas that have been healed. A caller of `held` passes its `locks`."""
+    nodes = [(locks or afr.replicas).node(witness) for witness in sorted(witnesses)]
     for child in copies:
         asking = call.with_xdata({MISSED_KEY: part_of(gfid, afr.replicas.keys.tag(child))})
         more = nodes
@@ -307,6 +314,7 @@ async def blame_contents(
     child: int,
     witnesses: Iterable[int],
     kinds: Sequence[Kind] = (Kind.DATA, Kind.METADATA),
+    locks: HeldLocks | None = None,
 ) -> None:
     """Blame a replica for an object's contents, and journal its copy as written out of band.
 
@@ -314,9 +322,10 @@ async def blame_contents(
     replica no longer apply and are deleted.
     """
     witnesses = sorted(set(witnesses) - {child})
-    await forget(afr, call, gfid, [child], witnesses)
+    await forget(afr, call, gfid, [child], witnesses, locks)
+    update = afr.replicas.keys.blame([child], kinds, {CONTENTS: NOTHING})
     for witness in witnesses:
-        await afr.replicas.keys.blame([child], kinds, {CONTENTS: NOTHING}).store(afr.children[witness], call, Loc(gfid))
+        await update.store((locks or afr.replicas).node(witness), call, Loc(gfid))
 
 
 # --- entries that only some replicas have -----------------------------------------------------------------------------
@@ -337,7 +346,7 @@ async def blame_missing_entries(afr: DefaultMirror, gfid: Gfid, found: Mapping[i
     """
     call, held_by = afr.replicas.own_call(), sorted(afr.replicas.up)
     with best_effort(log), afr.protocol.transactions.released((gfid,)):
-        async with held(afr, held_by, call, EntryLock(Loc(gfid), None), afr.stored_name, wait=True) as require_lock:
+        async with held(afr, held_by, call, EntryLock(Loc(gfid), None), afr.stored_name, wait=True) as locks:
             copies = copies_of(afr.replicas.keys, (await look(afr, call, Loc(gfid))).definite(UNAVAILABLE))
             for holder, name in found.items():
                 if holder in copies and copies[holder].record.dirty[Kind.ENTRY]:
@@ -350,8 +359,7 @@ async def blame_missing_entries(afr: DefaultMirror, gfid: Gfid, found: Mapping[i
                 if lacking and there:
                     # Without the journal entry, all entries of the blamed replica would count as outdated.
                     update = afr.replicas.keys.blame(lacking, [Kind.ENTRY], {name: LACKED})
-                    require_lock()
-                    await update.store(afr.children[holder], call, Loc(gfid))
+                    await update.store(locks.node(holder), call, Loc(gfid))
                     afr.replicas.invalidate(gfid)
     afr.healer.wake()
 

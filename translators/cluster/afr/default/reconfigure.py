@@ -7,11 +7,11 @@ that a full heal resyncs it. The operator removes a replica whose disk is dead o
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 import anyio.lowlevel
 
-from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Gfid, Iatt, Loc, Translator, fail
+from volgraph.graph import ROOT_GFID, Call, Gfid, Iatt, Loc, Translator, fail
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Remote, find
 from volgraph.graph.errors import ABSENT
@@ -29,17 +29,18 @@ from ..mirror.heal.attributes import (
 )
 from ..mirror.journal import read_journal
 from ..mirror.listing import list_directory
-from ..mirror.lock_types import InodeLock
-from ..mirror.locks.held import held
+from ..mirror.locks.held import HeldLocks
 from ..mirror.members import Reject
 from ..mirror.membership.admission import was_removed
 from ..mirror.membership.last_use import LastUse, last_use
 from ..mirror.membership.mode import require_matching_mode
 from ..mirror.membership.reconfigure import (
+    changing_members,
     clear_markers,
     has_position,
     identities_on,
     needing_only,
+    probe_again,
     remedies_of,
     remove_from_lists,
     report_possible_loss,
@@ -49,10 +50,10 @@ from ..mirror.membership.reconfigure import (
     tombstones_on,
     write_lists,
 )
-from ..mirror.query import DEFINITE, Lookups, query
+from ..mirror.query import DEFINITE, query
 from ..mirror.quorum import contents_of, naming_full_replica
 from ..mirror.replica_set import ReplicaSet
-from ..mirror.replicas import Replicas
+from ..mirror.replicas import Bricks, Replicas
 from ..mirror.scan import find_on, probe, walk
 from ..mirror.superblock import NO_ID
 from .heal.compare import compare_bytes
@@ -90,6 +91,7 @@ class OlderDisk:
     """Journals, on the other replicas (`witnesses`), what a child with an earlier state holds."""
 
     afr: DefaultMirror
+    locks: HeldLocks
     child: int
     witnesses: Collection[int]
     last_use: LastUse
@@ -121,7 +123,7 @@ class OlderDisk:
         if (found := await probe(self.afr, min(self.witnesses), Loc(old.gfid))) is None:
             return PreImage.of(old)  # removed from the volume: it is restored, and nothing is overwritten
         if any(found.record.pending[self.child]):
-            await forget(self.afr, self.afr.replicas.own_call(), old.gfid, [self.child], self.witnesses)
+            await forget(self.afr, self.afr.replicas.own_call(), old.gfid, [self.child], self.witnesses, self.locks)
         if any(record.pending[other][Kind.DATA] for other in self.witnesses):
             return NOTHING
         if self._is_same_write(old, found.iatt):
@@ -171,14 +173,14 @@ class OlderDisk:
                 [self.child], [Kind.ENTRY], dict(replaced[start : start + BATCH_ENTRIES])
             )
             for witness in sorted(self.witnesses):
-                await update.store(self.afr.children[witness], self.afr.replicas.own_call(), Loc(directory))
+                await update.store(self.locks.node(witness), self.afr.replicas.own_call(), Loc(directory))
 
     async def _journal_own_files(self, directory: Gfid) -> None:
         """Journal the files that only this disk has replaced (see `is_ahead`).
 
         Each witness that still has the previous file is blamed, so that it receives the new one.
         """
-        own, node = await self._files(self.child, directory), self.afr.children[self.child]
+        own, node = await self._files(self.child, directory), self.locks.node(self.child)
         for witness in sorted(self.witnesses):
             there, tag = await self._files(witness, directory), self.afr.replicas.keys.tag(witness)
             missed = [
@@ -213,17 +215,17 @@ class OlderDisk:
 # unique changes and is resynced like any other replica.
 
 
-async def flag_possible_conflicts(afr: DefaultMirror, child: int, others: Collection[int]) -> None:
+async def flag_possible_conflicts(afr: DefaultMirror, locks: HeldLocks, child: int, others: Collection[int]) -> None:
     """Flag every object of which the child may have a newer version, before it is admitted.
 
     Its own counters are kept, so a rerun after a crash finds the same objects.
     """
-    await _flag_conflict(afr, child, others, ROOT_GFID)
+    await _flag_conflict(afr, locks, child, others, ROOT_GFID)
     call = afr.replicas.own_call()
-    await visit_objects([afr.children[child]], call, lambda iatt: _flag_conflict(afr, child, others, iatt.gfid))
+    await visit_objects([afr.children[child]], call, lambda iatt: _flag_conflict(afr, locks, child, others, iatt.gfid))
 
 
-async def _flag_conflict(afr: DefaultMirror, child: int, others: Collection[int], gfid: Gfid) -> None:
+async def _flag_conflict(afr: DefaultMirror, locks: HeldLocks, child: int, others: Collection[int], gfid: Gfid) -> None:
     own = await probe(afr, child, Loc(gfid))
     if own is None:
         return
@@ -239,10 +241,10 @@ async def _flag_conflict(afr: DefaultMirror, child: int, others: Collection[int]
     if len(iatts) < 2:
         return
     if Kind.ENTRY in kinds:
-        await _flag_entry_conflict(afr, child, iatts, gfid)
+        await _flag_entry_conflict(afr, locks, child, iatts, gfid)
     if contents := [kind for kind in kinds if await _differ(afr, kind, iatts)]:
         for each in iatts:
-            await blame_contents(afr, afr.replicas.own_call(), gfid, each, iatts, contents)
+            await blame_contents(afr, afr.replicas.own_call(), gfid, each, iatts, contents, locks)
 
 
 async def _differ(afr: DefaultMirror, kind: Kind, iatts: Mapping[int, Iatt]) -> bool:
@@ -253,7 +255,9 @@ async def _differ(afr: DefaultMirror, kind: Kind, iatts: Mapping[int, Iatt]) -> 
     return kind is Kind.METADATA and not have_same_access(*copies)
 
 
-async def _flag_entry_conflict(afr: DefaultMirror, child: int, copies: Collection[int], gfid: Gfid) -> None:
+async def _flag_entry_conflict(
+    afr: DefaultMirror, locks: HeldLocks, child: int, copies: Collection[int], gfid: Gfid
+) -> None:
     """Make the replicas blame each other for a directory, so that a heal merges its entries.
 
     The child's journal for the directory is deleted, since it would remove or replace entries that the others have used
@@ -262,8 +266,8 @@ async def _flag_entry_conflict(afr: DefaultMirror, child: int, copies: Collectio
     call, members = afr.replicas.own_call(), sorted(copies)
     for each in members:
         blamed = [other for other in members if other != each]
-        await afr.replicas.keys.blame(blamed, [Kind.ENTRY]).store(afr.children[each], call, Loc(gfid))
-    await forget(afr, call, gfid, [other for other in members if other != child], [child])
+        await afr.replicas.keys.blame(blamed, [Kind.ENTRY]).store(locks.node(each), call, Loc(gfid))
+    await forget(afr, call, gfid, [other for other in members if other != child], [child], locks)
 
 
 # --- accepting a replica ----------------------------------------------------------------------------------------------
@@ -286,72 +290,70 @@ async def accept(afr: DefaultMirror, child: int, others: frozenset[int], join: b
     """
     members, monitor, markers = afr.replicas.members, afr.monitor, afr.resync_markers
     await require_acceptable(afr, child, others, join)
-    lock, domain = InodeLock.for_metadata(ROOT_LOC), f"{afr.stored_name}:accept"
-    async with held(afr, sorted(others), afr.replicas.own_call(), lock, domain, wait=True) as require_lock:
-        await _assign_gfids(afr, others)
+    async with changing_members(afr, monitor, {*others, child}) as locks:
+        await _assign_gfids(afr, locks, others)
         if child in members.online:
             if child not in members.resyncing and await has_files(afr, child):
                 return
             if monitor.checking:
-                await markers.begin(child, others, all_blamed=False)
-            await blame_everything(afr, child, others)
+                await markers.begin(locks, child, others, all_blamed=False)
+            await blame_everything(afr, locks, child, others)
             if monitor.checking:
-                await markers.begin(child, others, all_blamed=True)
+                await markers.begin(locks, child, others, all_blamed=True)
             return
         if (join or not await identities_on(afr, child)) and await has_files(afr, child):
-            source = afr.children[min(others - members.resyncing)]
-            await prepare_merge([afr.children[child]], afr.replicas.own_call(), volume=source)
+            source = locks.node(min(others - members.resyncing))
+            await prepare_merge([locks.node(child)], afr.replicas.own_call(), volume=source)
         if has_position(afr, child):
-            await report_possible_loss(afr, others, on={*others, child})
+            await report_possible_loss(afr, locks, others, on={*others, child})
         # By accepting a new disk the operator declares the previous one lost, and what only it could have healed.
-        await clear_markers(monitor, markers, others & needing_only(afr, members[child].name))
-        await _admit_rejected(afr, child, others, require_lock)
+        await clear_markers(locks, monitor, markers, others & needing_only(afr, members[child].name))
+        await _admit_rejected(afr, locks, child, others)
     for each in (*sorted(others), child):
         monitor.probe(each)
 
 
-async def _admit_rejected(
-    afr: DefaultMirror, child: int, others: frozenset[int], require_lock: Callable[[], None]
-) -> None:
+async def _admit_rejected(afr: DefaultMirror, locks: HeldLocks, child: int, others: frozenset[int]) -> None:
     """Accept a rejected child: blame it, mark it as resyncing, and write the member lists."""
     members, member, monitor = afr.replicas.members, afr.replicas.members[child], afr.monitor
     identity, rolled_back, older = superblock_of(member).identity, member.rolled_back, None
     if removed := was_removed(child, members.identities):
-        await flag_possible_conflicts(afr, child, others)
+        await flag_possible_conflicts(afr, locks, child, others)
     is_retired = removed or member.is_rejected(Reject.SUPERSEDED)
     tombstones = await tombstones_on(afr, others)
     own_id, number = identity.own if identity else NO_ID, monitor.generations.own_number(child)
     replaced = {each for other in others for each in superblock_of(members[other]).predecessors}
     if rolled_back or (is_retired and not superblock.may_have_unseen_writes(tombstones, own_id, number, replaced)):
-        older = OlderDisk(afr, child, others, await last_use(afr, child))
-    await blame_everything(afr, child, others, drop_its_blame=not removed, older=older)
-    await afr.resync_markers.begin(child, others, all_blamed=True)
+        older = OlderDisk(afr, locks, child, others, await last_use(afr, child))
+    await blame_everything(afr, locks, child, others, drop_its_blame=not removed, older=older)
+    await afr.resync_markers.begin(locks, child, others, all_blamed=True)
     former = {own_id: number} if removed else {}
-    await write_lists(afr, monitor, child, others, rolled_back, tombstones, former, require_lock)
+    await write_lists(afr, locks, monitor, child, others, rolled_back, tombstones, former)
 
 
-async def _assign_gfids(afr: DefaultMirror, witnesses: Collection[int]) -> None:
+async def _assign_gfids(afr: DefaultMirror, locks: HeldLocks, witnesses: Collection[int]) -> None:
     """Assign a gfid, the same on all `witnesses`, to every object that was added out of band and has none."""
     async for directory in walk([afr.children[witness] for witness in sorted(witnesses)], afr.replicas.own_call()):
         without_gfid = {entry.name: entry for entry in directory.entries if entry.iatt is None}
         for name, entry in sorted(without_gfid.items()):
             await anyio.lowlevel.checkpoint()
-            entry.iatt = await _with_gfid(afr, witnesses, Loc(parent=directory.gfid, name=name))
+            entry.iatt = await _with_gfid(afr, locks, witnesses, Loc(parent=directory.gfid, name=name))
 
 
-async def _with_gfid(afr: DefaultMirror, witnesses: Collection[int], loc: Loc) -> Iatt | None:
+async def _with_gfid(afr: DefaultMirror, locks: HeldLocks, witnesses: Collection[int], loc: Loc) -> Iatt | None:
     """Look up a name on all `witnesses`, assigning a gfid where it is missing. Return the first attributes found."""
     call = afr.replicas.own_call()
     outcomes = await query(afr, call, loc, witnesses)
     known = {reply.iatt.gfid for reply in outcomes.definite(DEFINITE).values()}
     if len(known) <= 1 and any(outcome.errno == errno.ENODATA for outcome in outcomes.values()):
         wanted = next(iter(known)) if known else afr.seams.new_gfid()
-        outcomes = Lookups(zip(outcomes, await offer_gfid(call, loc, wanted, outcomes.values()), strict=True))
+        outcomes = await offer_gfid(locks, call, loc, wanted, outcomes)
     return next((reply.iatt for reply in outcomes.definite(DEFINITE).values()), None)
 
 
 async def blame_everything(
     afr: DefaultMirror,
+    bricks: Bricks,
     child: int,
     witnesses: Collection[int],
     drop_its_blame: bool = False,
@@ -369,7 +371,7 @@ async def blame_everything(
     """
 
     async def visit(gfid: Gfid, is_dir: bool) -> None:
-        await _blame_for(afr, child, witnesses, gfid, drop_its_blame, older)
+        await _blame_for(afr, bricks, child, witnesses, gfid, drop_its_blame, older)
         if is_dir and older is not None:
             await older.journal_replaced_files(gfid)
 
@@ -380,13 +382,14 @@ async def blame_everything(
 
 async def _blame_for(
     afr: DefaultMirror,
+    bricks: Bricks,
     child: int,
     witnesses: Collection[int],
     gfid: Gfid,
     drop_its_blame: bool,
     older: OlderDisk | None,
 ) -> None:
-    keys, call, loc, node = afr.replicas.keys, afr.replicas.own_call(), Loc(gfid), afr.children[child]
+    keys, call, loc, node = afr.replicas.keys, afr.replicas.own_call(), Loc(gfid), bricks.node(child)
     if (found := await find_on(node, call.with_xdata(keys.asked | keys.move_request), loc)) is None:
         return
     kinds = contents_of(found.iatt)
@@ -403,7 +406,7 @@ async def _blame_for(
     held = {CONTENTS: pre_image} if found.iatt.is_file else {}
     for witness in sorted(witnesses):
         if missed := [kind for kind in kinds if drop_its_blame or not record.pending[witness][kind]]:
-            await _store_if_present(keys.blame([child], missed, held), afr.children[witness], call, loc)
+            await _store_if_present(keys.blame([child], missed, held), bricks.node(witness), call, loc)
     afr.replicas.missed(gfid, [child])
 
 
@@ -460,30 +463,33 @@ async def take_out(afr: DefaultMirror, name: str) -> None:
     Raise the errors of `require_removable`, and ENOTCONN if no other replica is available.
     """
     monitor, markers = afr.monitor, afr.resync_markers
-    replica, members = require_removable(afr, name), afr.replicas.members
+    require_removable(afr, name)
+    members = afr.replicas.members
     remaining = members.online or members.rejected_as(Reject.INCOMPLETE)
-    await report_possible_loss(afr, remaining, on=remaining)
-    if (incomplete := members.rejected_as(Reject.INCOMPLETE)) == frozenset(range(len(afr.replicas.names))) - {replica}:
-        await clear_markers(monitor, markers, incomplete)
-    others = sorted(members.online or members.rejected_as(Reject.INCOMPLETE))
-    if not others:
+    if not remaining:
         raise refusal(
             errno.ENOTCONN,
             f"{afr.name}: {afr.down_reason or 'no other replica is online'}",
             *remedies_of(diagnose(afr)),
         )
-    call, lock = afr.replicas.own_call(), InodeLock.for_metadata(ROOT_LOC)
-    async with held(afr, others, call, lock, f"{afr.stored_name}:accept", wait=True) as require_lock:
+    async with changing_members(afr, monitor, remaining) as locks:
+        await probe_again(afr, monitor, members.identities.keys() - remaining)
+        replica = require_removable(afr, name)  # another operator may have removed it, and even accepted it again
+        await report_possible_loss(afr, locks, remaining, on=remaining)
+        incomplete = members.rejected_as(Reject.INCOMPLETE)
+        if incomplete == frozenset(range(len(afr.replicas.names))) - {replica}:
+            await clear_markers(locks, monitor, markers, incomplete)
         for gfid in sorted(await afr.healer.candidates(False)):
             await anyio.lowlevel.checkpoint()  # yield to other tasks even if all bricks reply immediately
-            await _drop_blame(afr, replica, gfid)
-        await remove_from_lists(afr, monitor, replica, others, require_lock)
+            await _drop_blame(afr, locks, replica, gfid)
+        await remove_from_lists(afr, locks, monitor, replica, sorted(remaining))
 
 
-async def _drop_blame(afr: DefaultMirror, replica: int, gfid: Gfid) -> None:
+async def _drop_blame(afr: DefaultMirror, locks: HeldLocks, replica: int, gfid: Gfid) -> None:
     """Clear all blame of the replica on one object. The brick then also drops the matching journal entries."""
     keys, call = afr.replicas.keys, afr.replicas.own_call()
-    for node in afr.replicas.children_up():
+    for child in sorted(afr.replicas.up):
+        node = afr.children[child]
         try:
             found = await find_on(node, call.with_xdata(keys.asked | keys.move_request), Loc(gfid))
         except OSError as error:
@@ -495,7 +501,7 @@ async def _drop_blame(afr: DefaultMirror, replica: int, gfid: Gfid) -> None:
             if update := clear(
                 {keys.pending[replica]: record.pending[replica], keys.moved[replica]: moves.pending[replica]}
             ):
-                await update.store(node, call, Loc(gfid))
+                await update.store(locks.node(child), call, Loc(gfid))
 
 
 async def clear_disk_blame(replicas: Replicas, disk: Translator) -> None:

@@ -196,6 +196,8 @@ class Member:
     """Whether it went down and has not been online since."""
     departures: int = 0
     """How often it has stopped being `ONLINE` or `FENCED`. Each time, its locks and fds count as lost."""
+    disconnections: int = 0
+    """How often it has gone down. Unlike `departures`, this also counts while it does not serve."""
     departed_ns: int | None = None
     """The time of the last departure, since the Unix epoch."""
 
@@ -242,6 +244,7 @@ class Member:
             self.log_level = logging.DEBUG if closing else logging.INFO
         self._log(before, event, detail)
         if self.state is State.DOWN:
+            self.disconnections += 1
             self.heard = self.absent = self.generation_due = True
             self.superblock, self.unconfirmed_by = None, set()
         elif self.state is State.ONLINE:

@@ -14,7 +14,7 @@ import errno
 import itertools
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import product
-from typing import NamedTuple, TypeAlias, TypeVar
+from typing import NamedTuple, Protocol, TypeAlias, TypeVar
 
 import attrs
 
@@ -42,6 +42,14 @@ NO_EPOCH = -1
 """An invalid membership epoch, which forces an inspection before the next read."""
 SAME_TIME_NS = 2_000_000_000
 """Timestamps closer than this are treated as equal, because FAT has a resolution of two seconds."""
+
+
+class Bricks(Protocol):
+    """Where a step obtains the replicas that it changes: `HeldLocks`, or `Replicas` if the caller guards the step."""
+
+    def node(self, child: int) -> Translator: ...
+    def root(self, child: int, call: Call | None = None) -> superblock.Root: ...
+
 
 QUICK_BYTES_MAX = 64 << 20
 """Larger files are not compared or copied while a caller waits."""
@@ -297,6 +305,9 @@ class Replicas:
         if not self.up:
             raise fail(errno.ENOTCONN, f"{self.name}: no replica is online")
         return self.children[min(self.up)]
+
+    def node(self, child: int) -> Translator:
+        return self.children[child]
 
     def root(self, child: int, call: Call | None = None) -> superblock.Root:
         """Return access to a replica's superblock."""
@@ -568,10 +579,10 @@ class SuspectReplicas:
         trusted = replicas.up - self.children
         return bool(self.children) and replicas.quorum.met(set(range(len(replicas.children))) - trusted)
 
-    async def report_to_mirror_above(self, children: Collection[int]) -> None:
+    async def report_to_mirror_above(self, bricks: Bricks, children: Collection[int]) -> None:
         """Set `Superblock.suspect` on the roots of these children. Raises the error of a child that cannot store it."""
         for child in sorted(children):
-            await self._replicas.root(child).store(suspect=True, sync=True)
+            await bricks.root(child).store(suspect=True, sync=True)
         self.alerts += 1
 
     def shown(self, xdata: Xdata | None) -> Xdata | None:

@@ -166,12 +166,11 @@ async def _update_durably(afr: ReplicaSet, replica: int, change: Callable[[Histo
 
 async def _try_update(afr: ReplicaSet, replica: int, change: Callable[[History], History]) -> bool:
     """Return False if another caller has the lock."""
-    root, lock = afr.replicas.root(replica), InodeLock.for_metadata(ROOT_LOC)
+    call, lock = afr.replicas.own_call(), InodeLock.for_metadata(ROOT_LOC)
     try:
-        async with held(afr, [replica], root.call, lock, LOCK_DOMAIN, wait=False) as require_lock:
+        async with held(afr, [replica], call, lock, LOCK_DOMAIN, wait=False) as locks:
             new = change(await _load(afr, replica))
-            require_lock()
-            await afr.fencing.ask(replica, lambda _: root.store(history=new))
+            await afr.fencing.ask(replica, lambda _: locks.root(replica, call).store(history=new))
     except OSError as error:
         if error.errno != errno.EAGAIN:
             raise

@@ -261,7 +261,8 @@ class StrictHealer(HealService):
             for replica, marker in markers.items():
                 if run.has_completed(replica) and has_stayed(replica) and marker == members[replica].resync:
                     await copy_record_to(afr, replica)
-                    await afr.resync_markers.end([replica])
+                    if has_stayed(replica):  # its disk may have been replaced while the other lists were read
+                        await afr.resync_markers.end(afr.replicas, [replica])
         self._set_trouble("")
         if run.healed or run.verify:
             is_scrubbed = run.verify and run.has_checked_all and all(map(has_stayed, range(len(members))))

@@ -1,13 +1,12 @@
 """Replacing, adding and removing a replica. `mirror.resizing` has the states of the last two.
 
-Each command holds the roots' lock in the domain `<afr>:accept`, and can be repeated after an interruption.
+Each command changes only bricks whose roots it has locked, and can be repeated after an interruption.
 """
 
 from __future__ import annotations
 
 import errno
-from collections.abc import AsyncIterator, Callable, Collection, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Collection, Sequence
 from functools import partial
 
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Gfid, Loc, State, Translator, XattropKind, children_first
@@ -24,16 +23,18 @@ from volgraph.translators.storage.strict_mode import Mode, ModeMarker
 
 from ..mirror.assembly import Assembly
 from ..mirror.changelog import ZEROS, Field, Kind, clear, packed, unpacked
-from ..mirror.lock_types import InodeLock
-from ..mirror.locks.held import held
+from ..mirror.locks.held import HeldLocks
 from ..mirror.members import Reject
 from ..mirror.membership.clients import is_used_by_others, require_known_to_all, require_used_by_none
 from ..mirror.membership.monitor import SUCCESSOR_SECONDS
 from ..mirror.membership.reconfigure import (
+    STATUS,
+    changing_members,
     clear_markers,
     foreign,
     identities_on,
     needing_only,
+    probe_again,
     remove_from_lists,
     report_possible_loss,
     require_own_disk,
@@ -57,8 +58,6 @@ CLIENTS_SECONDS = 1.5 * SUCCESSOR_SECONDS
 """How long a command waits for the other clients, which probe the roots while a replica of their spec is not online."""
 POLL_SECONDS = 0.2
 
-STATUS = Remedy.run("to see why", "status")
-
 
 def listed(afr: ReplicaSet, children: Collection[int]) -> str:
     return " and ".join(names(afr, children))
@@ -72,17 +71,6 @@ def spare_votes(afr: ReplicaSet, replicas: int) -> int:
 # --- the steps of all changes -----------------------------------------------------------------------------------------
 
 
-@asynccontextmanager
-async def _changing_members(afr: Assembly, child: int, others: frozenset[int]) -> AsyncIterator[Callable[[], None]]:
-    """Lock the roots of `others` and read them again. Call the yielded function before each change."""
-    lock, domain = InodeLock.for_metadata(ROOT_LOC), f"{afr.stored_name}:accept"
-    async with held(afr, sorted(others), afr.replicas.own_call(), lock, domain, wait=True) as require_lock:
-        await probe_again(afr, [*sorted(others), child])
-        for other in sorted(others):
-            superblock_of(afr.replicas.members[other])
-        yield require_lock
-
-
 def _require_finished(afr: ReplicaSet, changing: Collection[int], roots: Collection[int]) -> None:
     if changing:
         fact = f"the members of {afr.name} change one at a time, and {describe_unfinished(afr, min(changing), roots)}"
@@ -91,15 +79,6 @@ def _require_finished(afr: ReplicaSet, changing: Collection[int], roots: Collect
 
 def members_of(afr: ReplicaSet) -> frozenset[int]:
     return frozenset(range(len(afr.children))) - afr.replicas.outsiders
-
-
-async def probe_again(afr: Assembly, children: Collection[int]) -> None:
-    """Raise ETIMEDOUT unless the connected ones of these children have replied to a new probe."""
-    for each in children:
-        afr.monitor.probe(each)
-    await afr.monitor.quiet()
-    if late := afr.monitor.unanswered.intersection(children):
-        raise refusal(errno.ETIMEDOUT, f"{listed(afr, late)} did not reply", STATUS)
 
 
 def unfinished(afr: ReplicaSet, roots: Collection[int]) -> frozenset[int]:
@@ -132,7 +111,7 @@ async def wait_for_clients(afr: Assembly, others: Collection[int]) -> None:
 
     A client that connects later reads the lists before it uses the replica.
     """
-    await probe_again(afr, others)
+    await probe_again(afr, afr.monitor, others)
     clock, call = afr.seams.clock, afr.replicas.own_call()
     deadline = clock.monotonic() + CLIENTS_SECONDS
     served = [each for each in sorted(others) if any(node.remote for node in children_first(afr.children[each]))]
@@ -170,7 +149,7 @@ async def accept_disk(afr: Assembly, child: int, others: frozenset[int]) -> None
             Remedy(f"otherwise give {member.name} an empty directory, and copy the files into the volume afterwards"),
         )
     await require_own_disk(afr, child, others, join=False)
-    async with _changing_members(afr, child, others) as require_lock:
+    async with changing_members(afr, monitor, {*others, child}) as locks:
         if child in members.admitted:  # another client has accepted it, and may be using it
             return
         _require_finished(afr, unfinished(afr, others) - {child}, others)
@@ -178,26 +157,25 @@ async def accept_disk(afr: Assembly, child: int, others: frozenset[int]) -> None
         if standings == {Standing.MEMBER}:
             if child in members.quarantined:
                 await require_used_by_none(afr, child)
-            await report_possible_loss(afr, others - members.resyncing, on={*others, child})
-            await clear_markers(monitor, markers, others & needing_only(afr, member.name))
+            await report_possible_loss(afr, locks, others - members.resyncing, on={*others, child})
+            await clear_markers(locks, monitor, markers, others & needing_only(afr, member.name))
         elif _is_being_added(afr, child, others) or standings == {Standing.ABSENT}:
-            await _join(afr, child, others, require_lock)
+            await _join(afr, locks, child, others)
         elif afr.state is State.UP:  # otherwise only this disk can restore a majority
             fact = f"{member.name} is not accepted: {describe_unfinished(afr, child, others)}"
             raise refusal(errno.EBUSY, fact, *finishing(afr, child, others))
-        await invalidate(afr, child)
-        await markers.begin(child, others, all_blamed=True)
+        await invalidate(afr, locks, child)
+        await markers.begin(locks, child, others, all_blamed=True)
         tombstones = await tombstones_on(afr, others)
-        await write_lists(afr, monitor, child, others, member.rolled_back, tombstones, {}, require_lock)
-        await afr.children[child].setxattr(
-            afr.replicas.own_call(), ROOT_LOC, ModeMarker(Mode.STRICT, afr.stored_name).xattrs
-        )
-        await synced(afr.children[child])
+        await write_lists(afr, locks, monitor, child, others, member.rolled_back, tombstones, {})
+        node = locks.node(child)
+        await node.setxattr(afr.replicas.own_call(), ROOT_LOC, ModeMarker(Mode.STRICT, afr.stored_name).xattrs)
+        await synced(node)
     for each in (*sorted(others), child):
         monitor.probe(each)
 
 
-async def _join(afr: Assembly, child: int, others: frozenset[int], require_lock: Callable[[], None]) -> None:
+async def _join(afr: Assembly, locks: HeldLocks, child: int, others: frozenset[int]) -> None:
     """Make a new replica `JOINING` on all roots, and wait until no client can be using a spec without it."""
     replicas, key = afr.replicas, afr.replicas.keys.pending[child]
     absent = [each for each in sorted(others) if replicas.standings(child, [each]) == {Standing.ABSENT}]
@@ -206,8 +184,7 @@ async def _join(afr: Assembly, child: int, others: frozenset[int], require_lock:
     await wait_for_clients(afr, others)
     await require_known_to_all(afr, others, child)
     for each in absent:
-        require_lock()
-        await replicas.root(each).store(members=[*superblock_of(replicas.members[each]).members, key], sync=True)
+        await locks.root(each).store(members=[*superblock_of(replicas.members[each]).members, key], sync=True)
     await wait_for_clients(afr, others)
 
 
@@ -241,12 +218,12 @@ async def _has_files(afr: ReplicaSet, replica: int) -> bool:
     return False
 
 
-async def invalidate(afr: ReplicaSet, replica: int) -> None:
+async def invalidate(afr: ReplicaSet, locks: HeldLocks, replica: int) -> None:
     """Make every copy on a disk that does not serve yet a dirty placeholder, because it may have forgotten ballots.
 
     The contents stay, so a heal copies only what differs. This can be repeated after an interruption.
     """
-    node, keys, call = afr.children[replica], afr.replicas.keys, afr.replicas.own_call()
+    node, keys, call = locks.node(replica), afr.replicas.keys, afr.replicas.own_call()
     log.info("%s: every copy on %s will be overwritten: the operator has accepted its disk", afr.name, node.name)
     values = {RECORD_KEY: PLACEHOLDER.pack(), keys.dirty: packed(Kind.DATA, 1), **dict.fromkeys(keys.pending, ZEROS)}
 
@@ -273,7 +250,8 @@ async def remove_replica(afr: Assembly, child: int) -> None:
     replicas = afr.replicas
     _require_removable(afr, child)
     others = frozenset(replicas.up)
-    async with _changing_members(afr, child, others) as require_lock:
+    async with changing_members(afr, afr.monitor, others) as locks:
+        await probe_again(afr, afr.monitor, [child])
         _require_removable(afr, child)  # another operator may have been first
         _require_stored_name(afr, child, others)
         if child not in (changing := unfinished(afr, others)):
@@ -286,13 +264,12 @@ async def remove_replica(afr: Assembly, child: int) -> None:
         await require_current(afr, child, others)
         log.info("%s: the operator removes replica %s; the others are current", afr.name, replicas.name_of(child))
         for each in sorted(others):
-            require_lock()
-            await _retire(afr, child, each)
+            await _retire(afr, locks, child, each)
         await wait_for_clients(afr, others)
         _require_all_members(afr, child, others)
-        await _clear_counters(afr, child, others)
-        await remove_from_lists(afr, afr.monitor, child, sorted(others), require_lock)
-        await probe_again(afr, others)
+        await _clear_counters(afr, locks, child, others)
+        await remove_from_lists(afr, locks, afr.monitor, child, sorted(others))
+        await probe_again(afr, afr.monitor, others)
 
 
 def _require_all_members(afr: Assembly, child: int, others: frozenset[int]) -> None:
@@ -364,17 +341,17 @@ async def require_current(afr: Assembly, child: int, others: frozenset[int]) -> 
         )
 
 
-async def _retire(afr: Assembly, child: int, on: int) -> None:
+async def _retire(afr: Assembly, locks: HeldLocks, child: int, on: int) -> None:
     """Make a replica `LEAVING` on one root, or `ABSENT` if that knows no disk of it."""
     replicas, root = afr.replicas, superblock_of(afr.replicas.members[on])
     if root.identity is not None and (disk := root.identity.at(child)) != NO_ID:
-        await replicas.root(on).store(predecessors=add_predecessor([root.predecessors], disk, ()), sync=True)
+        await locks.root(on).store(predecessors=add_predecessor([root.predecessors], disk, ()), sync=True)
     else:
         key = replicas.keys.pending[child]
-        await replicas.root(on).store(members=[each for each in root.members if each != key], sync=True)
+        await locks.root(on).store(members=[each for each in root.members if each != key], sync=True)
 
 
-async def _clear_counters(afr: Assembly, child: int, others: Collection[int]) -> None:
+async def _clear_counters(afr: Assembly, locks: HeldLocks, child: int, others: Collection[int]) -> None:
     """Clear the pending counters that name a replica. Without it in the spec, nothing would."""
     key, call = afr.replicas.keys.pending[child], afr.replicas.own_call().with_xdata(Request.PLAIN.xdata)
 
@@ -386,8 +363,8 @@ async def _clear_counters(afr: Assembly, child: int, others: Collection[int]) ->
 
     for each in sorted(others):
         indexed = await afr.healer.candidates(False, [each])
-        await run_concurrently(partial(clear_on, afr.children[each]), sorted(indexed))
-        await synced(afr.children[each])
+        await run_concurrently(partial(clear_on, locks.node(each)), sorted(indexed))
+        await synced(locks.node(each))
 
 
 # --- reloading --------------------------------------------------------------------------------------------------------

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import errno
 import posixpath
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from volgraph.graph import ROOT_LOC, Call, Gfid, Iatt, Loc, LookedUp, Translator, children_first, host
 from volgraph.graph._attrs import frozen
@@ -28,8 +28,8 @@ from volgraph.translators.cluster.afr.mirror.heal.attributes import (
     SETID_BITS,
     creating_like,
 )
-from volgraph.translators.cluster.afr.mirror.lock_types import EntryLock
-from volgraph.translators.cluster.afr.mirror.locks.held import held
+from volgraph.translators.cluster.afr.mirror.lock_types import EntryLock, InodeLock
+from volgraph.translators.cluster.afr.mirror.locks.held import HeldLocks, held
 from volgraph.translators.cluster.afr.mirror.query import Lookups, copies_of, query
 from volgraph.translators.cluster.afr.mirror.quorum import Copy, file_arbiters
 from volgraph.translators.common.cluster import fetch_remembered, may_have_served_pool
@@ -159,7 +159,7 @@ async def _recover(
     """Recover one file, and return whether anything has changed. This must not be cancelled."""
     call, sink, directory = afr.replicas.own_call(), afr.replicas.index[child], entries[0].loc.parent
     with afr.protocol.transactions.released((directory,)):
-        async with held(afr, [sink], call, EntryLock(Loc(directory), None), afr.stored_name, wait=True) as require_lock:
+        async with held(afr, [sink], call, EntryLock(Loc(directory), None), afr.stored_name, wait=True) as locks:
             if not await reports_loss(afr, child, Loc(gfid)):  # another healer was faster
                 return False
             offline = members - afr.replicas.up
@@ -170,12 +170,14 @@ async def _recover(
             for entry in entries:
                 missed = await pre_images_at(afr, call, entry.loc.parent, entry.loc.name)
                 if missed.get(sink, LACKED).gfid == gfid:
-                    require_lock()
-                    await _drop(afr, child, gfid, entry, "the volume has removed this name")
+                    await _drop(afr, locks.node(sink), gfid, entry, "the volume has removed this name")
                 else:
                     current.append(entry)
             if holders and current:
-                await _recreate(afr, child, current, holders, require_lock)
+                # Only this step takes the second lock, and waits for nothing else under it, so it cannot deadlock.
+                lock, domain = InodeLock.for_metadata(Loc(gfid)), f"{afr.stored_name}:lost"
+                async with held(afr, sorted(holders), call, lock, domain, wait=True) as on_holders:
+                    await _recreate(afr, sink, locks.node(sink), current, holders, on_holders)
             return bool(holders) or len(current) < len(entries)
 
 
@@ -186,10 +188,11 @@ async def _drop(afr: DefaultMirror, child: Translator, gfid: Gfid, entry: LostEn
 
 async def _recreate(
     afr: DefaultMirror,
+    sink: int,
     child: Translator,
     entries: Sequence[LostEntry],
     holders: dict[int, Copy],
-    require_lock: Callable[[], None],
+    on_holders: HeldLocks,
 ) -> None:
     """Create an empty copy under the existing entries.
 
@@ -202,9 +205,9 @@ async def _recreate(
     log.info("%s: recreating the lost file %s on %s from %s: its disk is gone", *facts)
 
     async def blame(kind: Kind, pre_images: dict[bytes, PreImage]) -> None:
-        update = keys.blame([afr.replicas.index[child]], [kind], pre_images)
+        update = keys.blame([sink], [kind], pre_images)
         for holder in holders:
-            await update.store(afr.children[holder], call, Loc(iatt.gfid))
+            await update.store(on_holders.node(holder), call, Loc(iatt.gfid))
         afr.replicas.invalidate(iatt.gfid)
 
     await blame(Kind.METADATA, {})
@@ -216,15 +219,12 @@ async def _recreate(
     making = creating_like(afr, call, iatt).with_xdata(xdata)
     if iatt.is_symlink:
         target = (await afr.children[source].readlink(call, Loc(iatt.gfid), SYMLINK_BYTES_MAX)).target
-        require_lock()
         await child.symlink(making, target, first.loc, 0)
     else:
-        require_lock()
         await child.mknod(making, first.loc, iatt.mode & ~SETID_BITS, iatt.rdev, 0)
     if iatt.is_file:
         await blame(Kind.DATA, {CONTENTS: ours(iatt.gfid)})
     for link in links:
-        require_lock()
         await child.link(call.with_xdata(lost), Loc(iatt.gfid), link.loc)
 
 

@@ -176,11 +176,10 @@ class OutdatedMarkers:
     async def mark_outdated(self, child: int, sources: Collection[int]) -> None:
         """Mark a replica as outdated. If it cannot store the marker, it is used as before."""
         with best_effort(log):
-            await self._markers.mark(
-                child, ResyncMarker(self._markers.names(sources), all_blamed=True, is_outdated=True)
-            )
+            marker = ResyncMarker(self._markers.names(sources), all_blamed=True, is_outdated=True)
+            await self._markers.mark(self._afr.replicas, child, marker)
             if await nothing_is_pending(self._afr):  # another client healed everything meanwhile
-                await self._markers.end([child])
+                await self._markers.end(self._afr.replicas, [child])
 
     def under_way(self) -> Mapping[int, tuple[int, ResyncMarker | None]]:
         """Return each online replica's departure count and marker before a heal, for `end_if_resynced`."""
@@ -202,7 +201,7 @@ class OutdatedMarkers:
             if marker is None or not (compared or marker.all_blamed):
                 continue
             if marker.is_outdated or not report.split_brain:  # each replica records a file's split-brain itself
-                await self._markers.end([child])
+                await self._markers.end(self._afr.replicas, [child])
 
     async def _read_outdated_marker(self, child: int) -> ResyncMarker | None:
         """Read the replica's outdated marker, which another client may have set in the meantime."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import errno
 import math
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import TypeVar
 
@@ -37,7 +37,7 @@ from volgraph.translators.cluster.afr.mirror.changelog import Journal, Kind, hig
 from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
 from volgraph.translators.cluster.afr.mirror.listing import GLUSTERFS_OWN, list_entries
 from volgraph.translators.cluster.afr.mirror.lock_types import EntryLock, InodeLock, Lock
-from volgraph.translators.cluster.afr.mirror.locks.held import held
+from volgraph.translators.cluster.afr.mirror.locks.held import HeldLocks, held
 from volgraph.translators.cluster.afr.mirror.query import UNAVAILABLE, Lookups, copies_of, query
 from volgraph.translators.cluster.afr.mirror.quorum import (
     Copy,
@@ -140,9 +140,11 @@ async def assign_gfid(
     """
     own = Call(lk_owner=afr.replicas.new_lock_owner())
     with afr.protocol.transactions.released((loc.parent,)):
-        async with held(afr, have_parent, own, EntryLock.on(loc), afr.stored_name, wait=True) as require_lock:
+        async with held(
+            afr, have_parent, own, EntryLock.on(loc), afr.stored_name, wait=True, tolerates_offline=True
+        ) as locks:
             outcomes = await look(afr, call, loc, asked)
-            assignment = await _assign_locked(afr, call, own, loc, outcomes, voters, require_lock)
+            assignment = await _assign_locked(afr, call, own, loc, outcomes, voters, locks)
     if assignment is None or not assignment.found:
         return
     first = assignment.found[0]
@@ -172,7 +174,7 @@ async def _assign_locked(
     loc: Loc,
     outcomes: Lookups,
     voters: Collection[int],
-    require_lock: Callable[[], None],
+    locks: HeldLocks,
 ) -> Assignment | None:
     """Choose the gfid and offer it, while `own` holds the entry lock. Return None if that is left to a heal."""
     votes = outcomes.of(voters)
@@ -193,17 +195,15 @@ async def _assign_locked(
         # file. If it is resyncing, its disk may have come with old files.
         is_old = child in afr.replicas.resyncing and len(known) == 1
         if is_old or _is_blamed(witnesses, [child], Kind.DATA):
-            require_lock()
-            await blame_contents(afr, own, Gfid(wanted), child, witnesses)
-    require_lock()
-    offered = await _offer(afr, call, loc, Gfid(wanted), outcomes)
+            await blame_contents(afr, own, Gfid(wanted), child, witnesses, locks=locks)
+    offered = await _offer(afr, locks, call, loc, Gfid(wanted), outcomes)
     refused_by = [child for child in current if offered[child].errno == errno.ENODATA]
     return Assignment([*_objects(offered).values()], refused_by)
 
 
-async def _offer(afr: DefaultMirror, call: Call, loc: Loc, gfid: Gfid, outcomes: Lookups) -> Lookups:
+async def _offer(afr: DefaultMirror, locks: HeldLocks, call: Call, loc: Loc, gfid: Gfid, outcomes: Lookups) -> Lookups:
     """Offer `gfid` to the objects that have none, and return the new outcomes."""
-    offered = Lookups(zip(outcomes, await offer_gfid(call, loc, gfid, outcomes.values()), strict=True))
+    offered = await offer_gfid(locks, call, loc, gfid, outcomes)
     found = [*_objects(offered).values()]
     if not found and (unusable := [each for each in offered.values() if each.errno in UNUSABLE]):
         raise fail(unusable[0].errno, loc.name)

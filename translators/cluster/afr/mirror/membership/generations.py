@@ -28,21 +28,20 @@ from __future__ import annotations
 
 import errno
 import math
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Protocol
 
-from volgraph.graph import ROOT_LOC, Call, XattropKind, children_first, fail
+from volgraph.graph import Call, XattropKind, children_first, fail
 from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
 from volgraph.translators.common.cluster import INTERNAL_PID, synced
 
 from ..journal import Support, journal_support
-from ..lock_types import InodeLock
-from ..locks.held import held
+from ..locks.held import HeldLocks, held_by_command
 from ..members import Member, Sighting
 from ..options import no_journal_warning
 from ..replica_set import ReplicaSet
 from ..resizing import is_leaving_any
-from ..superblock import NO_ID, Identity, Superblock, extend_solo_runs, in_solo_run
+from ..superblock import NO_ID, Identity, Root, Superblock, extend_solo_runs, in_solo_run
 
 log = get_logger("afr")
 
@@ -237,13 +236,11 @@ class Generations:
         """
         self._due = False
         if not self._is_removing:
-            await self._advance(self._require_no_removal)
+            await self._advance(None)
         if self._is_removing:
-            afr, lock = self._afr, InodeLock.for_metadata(ROOT_LOC)
-            up, domain = sorted(afr.replicas.up), f"{afr.stored_name}:accept"
             try:
-                async with held(afr, up, afr.replicas.own_call(), lock, domain, wait=False) as require_lock:
-                    await self._advance(require_lock)
+                async with held_by_command(self._afr, self._afr.replicas.up, wait=False) as locks:
+                    await self._advance(locks)
             except OSError as error:
                 log_ignored(log, error)
                 if not self._closing and not self._due:
@@ -254,12 +251,14 @@ class Generations:
         roots = (self._members[child].superblock for child in self._members.online)
         return self._afr.strict_writes and any(map(is_leaving_any, filter(None, roots)))
 
-    def _require_no_removal(self) -> None:
-        if self._is_removing:
+    def _root_to_change(self, child: int, locks: HeldLocks | None) -> Root:
+        """Return a root for one write of a number. Raise EBUSY if that needs `locks`."""
+        if locks is None and self._is_removing:
             raise fail(errno.EBUSY, "a replica is being removed")
+        return (locks or self._afr.replicas).root(child, Call(pid=INTERNAL_PID))
 
-    async def _advance(self, check: Callable[[], None]) -> None:
-        """Every recorded number remains true if the process is killed partway. `check` precedes each write of one."""
+    async def _advance(self, locks: HeldLocks | None) -> None:
+        """Every recorded number remains true if the process is killed partway."""
         afr, passed = self._afr, dict[int, int]()
         await self._monitor.read_member_lists()
         await self._monitor.write_member_lists()
@@ -267,10 +266,10 @@ class Generations:
         children = [child for child in up if await self._supports_generations(child)]
         is_alone = len(up) == 1 and len(self._monitor.members_on(up[0])) > 1
         step = 0 if is_alone else 1
-        for child, number in [(child, afr.tasks.start(self._next(child, step, up, check))) for child in children]:
+        for child, number in [(child, afr.tasks.start(self._next(child, step, up, locks))) for child in children]:
             with best_effort(log):  # the number may not be durable, so the others must not record it
                 passed[child] = await number
-        for recording in [afr.tasks.start(self._record(child, passed, check)) for child in children]:
+        for recording in [afr.tasks.start(self._record(child, passed, locks)) for child in children]:
             with best_effort(log):
                 await recording
 
@@ -286,7 +285,7 @@ class Generations:
                 log.warning("%s: %s", self._afr.name, no_journal_warning(self._afr.replicas.name_of(child)))
         return self._supported[child]
 
-    async def _next(self, child: int, step: int, up: Collection[int], check: Callable[[], None]) -> int:
+    async def _next(self, child: int, step: int, up: Collection[int], locks: HeldLocks | None) -> int:
         """Add `step` to a child's own generation, and return the number once it is durable.
 
         Only the replicas in `up` will record it. Raise ESTALE if the disk was restored underneath this client, since it
@@ -298,7 +297,7 @@ class Generations:
         stored = await root.load("generations", "solo_runs", positions=[position])
         if stored.generations.get(position, 0) < before or position != self._monitor.positions_on(child)[child]:
             raise fail(errno.ESTALE)
-        check()
+        root = self._root_to_change(child, locks)
         number = (await root.update_generations(XattropKind.ADD_ARRAY64, {position: step}))[position]
         if child not in self._members.resyncing:
             await root.store(last_used_ns=await self._time_on(child))
@@ -319,14 +318,13 @@ class Generations:
         seen = self._members[child].seen
         return [seen.identity.at(each) for each in self._monitor.members_on(child) if each not in up] if seen else []
 
-    async def _record(self, witness: int, passed: Mapping[int, int], check: Callable[[], None]) -> None:
+    async def _record(self, witness: int, passed: Mapping[int, int], locks: HeldLocks | None) -> None:
         """Record the other replicas' new generations on a child's root.
 
         If a higher number was already stored, another client was faster and its number is written back.
         """
-        root, positions = self._afr.replicas.root(witness, Call(pid=INTERNAL_PID)), self._monitor.positions_on(witness)
+        positions = self._monitor.positions_on(witness)
         news = {positions[child]: number for child, number in passed.items() if child != witness}
         while news and positions == self._monitor.positions_on(witness):
-            check()
-            before = await root.update_generations(XattropKind.GET_AND_SET, news)
+            before = await self._root_to_change(witness, locks).update_generations(XattropKind.GET_AND_SET, news)
             news = {position: before[position] for position in news if before[position] > news[position]}

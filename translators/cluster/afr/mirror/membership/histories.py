@@ -19,6 +19,7 @@ from volgraph.graph.status import SPEC, Code, Problem, Remedy, refusal
 from volgraph.translators.common.cluster import synced
 
 from .. import superblock
+from ..locks.held import held_by_command
 from ..query import query
 from ..replica_set import ReplicaSet
 from ..scan import blamed_replicas
@@ -150,11 +151,12 @@ async def forget_history(afr: ReplicaSet, history: History, scrub: Callable[[], 
     if not (await scrub()).clean:
         fact = f"{other.mirror} is not forgotten: {afr.name} has conflicts, or files that cannot be healed"
         raise refusal(errno.EBUSY, fact, Remedy.run("to list them", "scrub"))
-    roots = await _require_dispensable(afr, history)  # the scrub may have taken hours
-    log.info("%s: removing the superblock of %s from all replicas", afr.name, other.mirror)
-    for child, xattrs in roots.items():
-        keys = superblock.keys(other.mirror, positions=superblock.decode(other.mirror, xattrs).generations)
-        for key in reversed(keys):  # the identity last, because the other keys are recognized by it
-            if key in xattrs and not afr.replicas.keys.owned(key):
-                await afr.children[child].removexattr(afr.replicas.own_call(), ROOT_LOC, key)
-        await synced(afr.children[child])
+    async with held_by_command(afr, afr.replicas.up) as locks:
+        roots = await _require_dispensable(afr, history)  # the scrub may have taken hours
+        log.info("%s: removing the superblock of %s from all replicas", afr.name, other.mirror)
+        for child, xattrs in roots.items():
+            keys = superblock.keys(other.mirror, positions=superblock.decode(other.mirror, xattrs).generations)
+            for key in reversed(keys):  # the identity last, because the other keys are recognized by it
+                if key in xattrs and not afr.replicas.keys.owned(key):
+                    await locks.node(child).removexattr(afr.replicas.own_call(), ROOT_LOC, key)
+            await synced(locks.node(child))

@@ -18,8 +18,8 @@ lock on the roots, and each step keeps the invariants, so any process may die be
 from __future__ import annotations
 
 import errno
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Sequence
+from contextlib import AbstractAsyncContextManager
 
 from volgraph.graph import ROOT_LOC, State, children_first, fail
 from volgraph.graph._attrs import frozen
@@ -32,12 +32,12 @@ from volgraph.translators.storage.changelog import COUNT_KEY, COUNT_VALUE
 
 from .. import superblock
 from ..lock_types import InodeLock
-from ..locks.held import held
+from ..locks.held import HeldLocks, held
 from ..members import Member
 from ..replica_set import ReplicaSet
 from ..superblock import NO_ID, Grant, GrantKind, Superblock
 from .monitor import MembershipMonitor
-from .reconfigure import report_possible_loss
+from .reconfigure import probe_again, report_possible_loss
 
 log = get_logger("afr")
 
@@ -220,7 +220,8 @@ class Pair:
 
     async def _erase_obsolete(self, child: int, grant: Grant) -> None:
         with best_effort(log):  # the next change of the members retries
-            await self._erase(child)
+            async with self._held([child]) as locks:
+                await self._erase(locks, child)
             self._monitor.probe(child)
         self._handled.discard(grant)
 
@@ -261,17 +262,16 @@ class Pair:
             await self._monitor.quiet()
 
     async def _apply_steps(self) -> None:
-        async with self._locked(BOTH) as require_lock:
+        async with self._locked(BOTH) as locks:
             for _ in range(STEPS_MAX):
                 if not (step := next_grants([await self._read(child) for child in BOTH])):
                     break
                 for child, grant in step.items():
                     if grant is None:
-                        await self._revoke(child)
+                        await self._revoke(locks, child)
                     else:
                         await synced(self._afr.children[1 - child])  # its last writer may have died before the sync
-                        require_lock()
-                        await self._store(child, grant)
+                        await self._store(locks, child, grant)
 
     # --- one replica is missing --------------------------------------------------------------------------------------
 
@@ -324,7 +324,7 @@ class Pair:
 
         The peer must be connected, or the incarnation that the grant names must have been unreachable.
         """
-        async with self._locked([child]) as require_lock:
+        async with self._locked([child]) as locks:
             own = await self._read(child)
             if own.grant != grant:
                 return False
@@ -332,9 +332,8 @@ class Pair:
                 await synced(self._afr.children[child])
             else:
                 await self._end_incarnation(1 - child)
-                require_lock()
                 grant = own.new_grant(GrantKind.LAST, grant.peer_incarnation)
-                await self._store(child, grant)
+                await self._store(locks, child, grant)
                 self._monitor.probe(child)
             self._durable = grant
         return True
@@ -343,9 +342,9 @@ class Pair:
         """Each replica may now lack a change of the other, so neither serves alone until a heal."""
         if not self._afr.replicas.all_online:
             raise self._refusal(child)
-        async with self._locked(BOTH):
+        async with self._locked(BOTH) as locks:
             if (await self._read(1 - child)).grant is not None:
-                await self._revoke(1 - child)
+                await self._revoke(locks, 1 - child)
             else:
                 await synced(self._afr.children[1 - child])
 
@@ -360,39 +359,39 @@ class Pair:
     async def force(self, child: int) -> None:
         """Let a replica that is `waiting` serve alone, on the operator's word."""
         afr = self._afr
-        await report_possible_loss(afr, [child], on=[child])
-        nonce = afr.seams.random.randbytes(INCARNATION_BYTES)
-        await self._store(child, self.known(child).new_grant(GrantKind.FORCED, nonce))
+        async with self._held([child]) as locks:
+            await probe_again(afr, self._monitor, BOTH)
+            if child in self._members.online:  # its peer has returned, or another operator was first
+                return
+            await report_possible_loss(afr, locks, [child], on=[child])
+            nonce = afr.seams.random.randbytes(INCARNATION_BYTES)
+            await self._store(locks, child, self.known(child).new_grant(GrantKind.FORCED, nonce))
         self._monitor.probe(child)
         await self._monitor.quiet()
 
     # --- changing a grant --------------------------------------------------------------------------------------------
 
-    @asynccontextmanager
-    async def _locked(self, children: Sequence[int]) -> AsyncIterator[Callable[[], None]]:
-        """Lock the grants of these replicas. Yield a function that raises ENOTCONN if a lock may have been lost."""
-        afr, before = self._afr, self._afr.replicas.departures
+    def _locked(self, children: Sequence[int]) -> AbstractAsyncContextManager[HeldLocks]:
+        """Lock the grants of these replicas. Raise ENOTCONN unless they are online."""
+        if not self._afr.replicas.up.issuperset(children):
+            raise fail(errno.ENOTCONN, self._afr.name)
+        return self._held(children)
 
-        def require_lock() -> None:
-            if any(each not in afr.replicas.up or afr.replicas.departures[each] != before[each] for each in children):
-                raise fail(errno.ENOTCONN, afr.name)
+    def _held(self, children: Sequence[int]) -> AbstractAsyncContextManager[HeldLocks]:
+        afr, lock = self._afr, InodeLock.for_metadata(ROOT_LOC)
+        return held(afr, children, afr.replicas.own_call(), lock, f"{afr.stored_name}:grant", wait=True)
 
-        require_lock()
-        lock = InodeLock.for_metadata(ROOT_LOC)
-        async with held(afr, children, afr.replicas.own_call(), lock, f"{afr.stored_name}:grant", wait=True):
-            yield require_lock
-
-    async def _store(self, child: int, grant: Grant) -> None:
-        await self._afr.replicas.root(child).store(grant=grant, sync=True)
+    async def _store(self, locks: HeldLocks, child: int, grant: Grant) -> None:
+        await locks.root(child).store(grant=grant, sync=True)
         log.info("%s: replica %s may serve alone: %s", self._afr.name, self._members[child].name, REASONS[grant.kind])
 
-    async def _erase(self, child: int) -> None:
+    async def _erase(self, locks: HeldLocks, child: int) -> None:
         with ignoring(log, errno.ENODATA):
-            await self._afr.replicas.root(child).erase("grant")
-        await synced(self._afr.children[child])
+            await locks.root(child).erase("grant")
+        await synced(locks.node(child))
 
-    async def _revoke(self, child: int) -> None:
-        await self._erase(child)
+    async def _revoke(self, locks: HeldLocks, child: int) -> None:
+        await self._erase(locks, child)
         await self._end_incarnation(child)
         log.info("%s: replica %s may not serve alone: it may lack changes", self._afr.name, self._members[child].name)
 

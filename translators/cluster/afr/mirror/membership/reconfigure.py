@@ -1,13 +1,14 @@
 """The steps of a membership change that both protocols share: the checks of a new disk, and the member lists.
 
-Accepting and removing a replica hold the root's lock in the domain `<afr>:accept`, and write the member lists last. If
-the process is killed partway, the command must be run again.
+Accepting and removing a replica lock the root of every brick that they change, in the domain `<afr>:accept`, and write
+the member lists last. If the process is killed or loses a lock partway, the command must be run again.
 """
 
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import AsyncIterator, Collection, Iterable, Mapping
+from contextlib import asynccontextmanager
 from typing import Any
 
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Translator, fail
@@ -24,7 +25,7 @@ from volgraph.translators.storage.changelog import AFR_PREFIX
 from .. import superblock
 from ..changelog import Changelog
 from ..listing import GLUSTERFS_OWN
-from ..locks.held import same_brick
+from ..locks.held import HeldLocks, held_by_command, same_brick
 from ..members import Member, Reject, State
 from ..replica_set import ReplicaSet
 from ..scan import walk
@@ -35,6 +36,8 @@ from .monitor import MembershipMonitor
 from .resync import ResyncMarkers
 
 log = get_logger("afr")
+
+STATUS = Remedy.run("to see why", "status")
 
 # --- empty replicas ---------------------------------------------------------------------------------------------------
 
@@ -167,6 +170,30 @@ async def count_files(afr: ReplicaSet, child: int) -> int | None:
 # --- accepting and removing a replica ---------------------------------------------------------------------------------
 
 
+@asynccontextmanager
+async def changing_members(
+    afr: ReplicaSet, monitor: MembershipMonitor, children: Collection[int]
+) -> AsyncIterator[HeldLocks]:
+    """Lock the roots of the bricks that a command may change, and read them again.
+
+    Another command may have run since this one last looked, so decide what to change only within the block.
+    """
+    async with held_by_command(afr, children) as locks:
+        await probe_again(afr, monitor, sorted(children))
+        for child in sorted(children):
+            superblock_of(afr.replicas.members[child])
+        yield locks
+
+
+async def probe_again(afr: ReplicaSet, monitor: MembershipMonitor, children: Collection[int]) -> None:
+    """Raise ETIMEDOUT unless the connected ones of these children have replied to a new probe."""
+    for each in children:
+        monitor.probe(each)
+    await monitor.quiet()
+    if late := sorted(monitor.unanswered.intersection(children)):
+        raise refusal(errno.ETIMEDOUT, f"{' and '.join(map(afr.replicas.name_of, late))} did not reply", STATUS)
+
+
 def has_position(afr: ReplicaSet, child: int) -> bool:
     """Return whether a root lists a disk for this child, so that accepting it replaces a replica and adds none."""
     return any(member.identity is not None and member.identity.at(child) != NO_ID for member in afr.replicas.members)
@@ -176,9 +203,11 @@ def needing_only(afr: ReplicaSet, name: str) -> frozenset[int]:
     return afr.replicas.members.where(lambda member: member.resync and member.resync.needs_only(name))
 
 
-async def clear_markers(monitor: MembershipMonitor, markers: ResyncMarkers, children: Collection[int]) -> None:
+async def clear_markers(
+    locks: HeldLocks, monitor: MembershipMonitor, markers: ResyncMarkers, children: Collection[int]
+) -> None:
     """Declare these replicas complete, and wait until admission has seen that."""
-    await markers.end(sorted(children))
+    await markers.end(locks, sorted(children))
     for child in sorted(children):
         monitor.probe(child)
     await monitor.quiet()
@@ -229,13 +258,13 @@ def with_tombstones(tombstones: Tombstones, leaving: Mapping[bytes, int]) -> dic
 
 async def write_lists(
     afr: ReplicaSet,
+    locks: HeldLocks,
     monitor: MembershipMonitor,
     child: int,
     others: frozenset[int],
     rolled_back: bool,
     tombstones: Tombstones,
     former: Mapping[bytes, int],
-    require_lock: Callable[[], None],
 ) -> None:
     """Add the child to the member lists on every root, its own last.
 
@@ -257,8 +286,7 @@ async def write_lists(
     own_fields: dict[str, Any] = {"generations": numbers, "solo_runs": {}}
     leaving = {} if rolled_back else {**former, before: generations.recorded(child)}
     for each in (*sorted(others), child):
-        require_lock()
-        await afr.replicas.root(each).store(
+        await locks.root(each).store(
             **with_tombstones(tombstones, leaving),
             identity=Identity(ids[each], tuple(ids.values())),
             members=[afr.replicas.keys.pending[replica] for replica in listed],
@@ -269,7 +297,7 @@ async def write_lists(
 
 
 async def remove_from_lists(
-    afr: ReplicaSet, monitor: MembershipMonitor, replica: int, others: Collection[int], require_lock: Callable[[], None]
+    afr: ReplicaSet, locks: HeldLocks, monitor: MembershipMonitor, replica: int, others: Collection[int]
 ) -> None:
     """Remove the replica from the UUID and key lists on all roots.
 
@@ -281,10 +309,9 @@ async def remove_from_lists(
         identity = superblock_of(afr.replicas.members[child]).identity
         if identity is None:
             continue
-        root, before = afr.replicas.root(child), monitor.positions_on(child)
+        root, before = locks.root(child), monitor.positions_on(child)
         left = [each for each in monitor.members_on(child) if each != replica]
         numbers = (await root.load("generations", positions=before)).generations
-        require_lock()
         await root.store(
             **with_tombstones(tombstones, {identity.at(replica): monitor.generations.recorded(replica)}),
             identity=Identity(identity.own, tuple(map(identity.at, left))),
@@ -303,13 +330,15 @@ async def remove_from_lists(
         monitor.probe(child)
 
 
-async def report_possible_loss(afr: ReplicaSet, remaining: Collection[int], on: Collection[int]) -> None:
+async def report_possible_loss(
+    afr: ReplicaSet, locks: HeldLocks, remaining: Collection[int], on: Collection[int]
+) -> None:
     """Become suspect to a mirror above if the replicas that are given up had a quorum without the `remaining` ones.
 
     The journal of what the remaining replicas missed is lost with them, and only the mirror above can restore it.
     """
     if afr.is_inner and afr.replicas.quorum.met(set(range(len(afr.children))).difference(remaining)):
-        await afr.suspects.report_to_mirror_above(on)
+        await afr.suspects.report_to_mirror_above(locks, on)
 
 
 def older_than(afr: ReplicaSet, monitor: MembershipMonitor, name: str) -> list[str]:

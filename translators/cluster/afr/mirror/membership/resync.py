@@ -11,6 +11,7 @@ from volgraph.graph.xdata import SUSPECT_KEY
 from volgraph.translators.common.cluster import synced
 
 from ..replica_set import ReplicaSet
+from ..replicas import Bricks
 from ..superblock import ResyncMarker
 
 log = get_logger("afr")
@@ -42,12 +43,12 @@ class ResyncMarkers:
         """Marker writes that may be in flight. A heal awaits them, or it could finish first and leave a marker set."""
         self._being_marked: set[int] = set()
 
-    async def begin(self, child: int, sources: Collection[int], all_blamed: bool) -> None:
+    async def begin(self, bricks: Bricks, child: int, sources: Collection[int], all_blamed: bool) -> None:
         """Durably mark a replica before its resync starts."""
         await self.written()
         known = self._members[child].resync
         began = known.began_ns if known is not None and not known.is_outdated else await self._afr.clocks.time_on(child)
-        await self.mark(child, ResyncMarker(self.names(sources), began, all_blamed))
+        await self.mark(bricks, child, ResyncMarker(self.names(sources), began, all_blamed))
 
     def mark_rolled_back(self, child: int, sources: Sequence[int]) -> None:
         """Mark a rolled-back replica in the background."""
@@ -64,17 +65,17 @@ class ResyncMarkers:
             with best_effort(log):
                 root = (await self._afr.children[child].lookup(self._afr.replicas.own_call(), ROOT_LOC)).iatt
                 marker = ResyncMarker(self.names(sources), max(0, root.ctime_ns), all_blamed=True, is_outdated=True)
-                await self.mark(child, marker, host.XATTR_CREATE)
+                await self.mark(self._afr.replicas, child, marker, host.XATTR_CREATE)
         finally:
             self._being_marked.discard(child)
 
     def names(self, children: Collection[int]) -> tuple[str, ...]:
         return tuple(map(self._afr.replicas.name_of, sorted(children)))
 
-    async def mark(self, child: int, marker: ResyncMarker, flags: int = 0) -> None:
+    async def mark(self, bricks: Bricks, child: int, marker: ResyncMarker, flags: int = 0) -> None:
         afr = self._afr
         stored = marker.renamed(afr.replicas.names, afr.stored_replica_names) if afr.adopted_name else marker
-        await afr.replicas.root(child).store(resync=stored, flags=flags, sync=True)
+        await bricks.root(child).store(resync=stored, flags=flags, sync=True)
         self._record(child, marker)
 
     def _record(self, child: int, marker: ResyncMarker | None) -> None:
@@ -88,14 +89,15 @@ class ResyncMarkers:
 
     async def clear_outdated(self) -> None:
         """Clear the markers of outdated replicas. Call when another client has healed everything that was pending."""
-        await self.end([child for child in sorted(self._members.online) if self._members[child].marked_outdated])
+        outdated = [child for child in sorted(self._members.online) if self._members[child].marked_outdated]
+        await self.end(self._afr.replicas, outdated)
 
-    async def end(self, children: Sequence[int]) -> None:
+    async def end(self, bricks: Bricks, children: Sequence[int]) -> None:
         """Sync each replica and then remove its marker. If a power loss restores it, a heal removes it again."""
         for child in children:
-            await synced(self._afr.children[child])
+            await synced(bricks.node(child))
             try:
-                await self._afr.replicas.root(child).erase("resync")
+                await bricks.root(child).erase("resync")
             except OSError as error:
                 if error.errno != errno.ENODATA:  # ENODATA: another client healed the replica first
                     raise
@@ -119,7 +121,7 @@ async def trust_rebuilt(afr: ReplicaSet) -> None:
     if suspects.decisive and afr.below_another:
         return
     if suspects.decisive and suspects.rebuilt and afr.is_inner:
-        await suspects.report_to_mirror_above(replicas.up)
+        await suspects.report_to_mirror_above(replicas, replicas.up)
     for child in sorted(suspects.rebuilt):
         try:
             await _trust(afr, child)
@@ -130,7 +132,7 @@ async def trust_rebuilt(afr: ReplicaSet) -> None:
 async def report_data_loss(afr: ReplicaSet) -> None:
     """Make this afr suspect to an afr above, before it settles for a copy that may lack acknowledged writes."""
     if afr.is_inner:
-        await afr.suspects.report_to_mirror_above(afr.replicas.up)
+        await afr.suspects.report_to_mirror_above(afr.replicas, afr.replicas.up)
         afr.rise(ChildChanged(afr))
 
 

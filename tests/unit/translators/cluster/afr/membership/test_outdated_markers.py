@@ -51,7 +51,7 @@ async def test_heal_clears_outdated_marker_written_by_another_client(root: Path)
     async with volgraph.open(without_healer(root)) as volume:
         (afr,) = volume.graph.find(Afr)
         await volume.heal()
-        await afr.resync_markers.mark(1, ResyncMarker(("a",), all_blamed=True, is_outdated=True))
+        await afr.resync_markers.mark(afr.replicas, 1, ResyncMarker(("a",), all_blamed=True, is_outdated=True))
         afr.replicas.members[1].resync = None  # as if another client had written it
         await volume.heal()
     (root / "a").rename(root / "away")
@@ -91,7 +91,7 @@ async def test_heal_racing_with_marker_write_leaves_no_marker() -> None:
 
         async def mark_late() -> None:
             await held.wait()
-            await afr.resync_markers.mark(1, ResyncMarker(("b0",), all_blamed=True, is_outdated=True))
+            await afr.resync_markers.mark(afr.replicas, 1, ResyncMarker(("b0",), all_blamed=True, is_outdated=True))
 
         afr.resync_markers.writes.append(afr.tasks.start(mark_late()))
         async with anyio.create_task_group() as group:
