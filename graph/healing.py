@@ -279,6 +279,8 @@ class Backlog:
     failure: str = ""
     parked: int = 0
     partial: int = 0
+    _salvageable: Mapping[str, int] = field(factory=dict, kw_only=True, repr=False)
+    """By replica name, the number of inspected `partial` files of which it has every acknowledged write."""
 
     @classmethod
     def of(cls, report: HealReport) -> Backlog:

@@ -271,13 +271,18 @@ def _required_replicas(mirror: Translator) -> tuple[str, ...] | None:
 
 
 def _only_partial(mirror: str, backlog: Backlog) -> Problem:
-    """Such objects become conflicts, which have their own hints, once all replicas are online."""
-    remedies = (
-        Remedy.run("bring the offline replicas back; to list the objects", "heal", "--info"),
-        Remedy.run("only if those are lost for good, to choose a copy", "resolve", "source=CHILD", path="/PATH"),
-    )
+    """Such objects become conflicts, which have their own hint to list them, once all replicas are online."""
+    remedies, condition = list[Remedy](), ""
+    if not backlog.conflicts:
+        remedies.append(Remedy.run("bring the offline replicas back; to list the objects", "heal", "--info"))
+        condition = "only if those are lost for good, "
+    for name in sorted(backlog._salvageable):
+        purpose = f"{condition}for each file of which heal --info reports that {name} has every acknowledged write"
+        remedies.append(Remedy.run(purpose, "resolve", f"source={name}", path="/PATH"))
+    if not backlog.conflicts and sum(backlog._salvageable.values()) < backlog.partial:
+        remedies.append(Remedy.run(f"{condition}to choose a copy", "resolve", "source=CHILD", path="/PATH"))
     fact = f"{mirror} has only partial copies of the newest version of {counted(backlog.partial, 'object')}"
-    return Problem("partial-copies", mirror, fact, () if backlog.conflicts else remedies)
+    return Problem("partial-copies", mirror, fact, (*remedies,))
 
 
 def _problems_by_node(nodes: Sequence[Translator], probes: Mapping[str, Probe]) -> Mapping[str, list[Problem]]:

@@ -140,8 +140,9 @@ def test_partial_copies_are_listed_copied_with_a_warning_and_resolved(servers, t
         brick.setxattr("/d/f", RECORD_KEY, record._replace(partial=True).pack())
     servers["c"].start()
     give_new_disk(servers["a"])
-    assert "source=CHILD" in run(0, "status", SPEC)
+    assert f"volgraph resolve {SPEC}:/PATH source=b" in run(0, "status", SPEC)
     run(1, "accept", SPEC, "a")
+    assert f"volgraph resolve {SPEC}:/PATH source=b" in run(0, "status", SPEC)
     assert codes() >= {"conflicts", "partial-copies"}
     assert "source=b" in run(1, "heal", "--info", SPEC)
     assert "/d/f" in run(0, "cp", "--copy", "b", f"{SPEC}:/d/f", "partial")

@@ -36,6 +36,11 @@ class StrictVolume:
     async def codes(self):
         return {str(finding.code) for finding in (await self.vol.health()).findings}
 
+    async def recommended(self):
+        """Return the rules of the `resolve` commands that `status` prints for partial copies."""
+        findings = [each for each in (await self.vol.health()).findings if each.code == "partial-copies"]
+        return [remedy.argv[-1] for each in findings for remedy in each.remedies if "resolve" in remedy.argv]
+
     async def assert_converged(self):
         assert [self.tree(name) for name in self.bricks] == [self.tree("a")] * len(self.bricks)
         health = await self.vol.health()

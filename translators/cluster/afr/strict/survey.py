@@ -11,6 +11,7 @@ import attrs
 from volgraph.graph import Gfid, Iatt, Loc
 from volgraph.graph._attrs import field, frozen
 from volgraph.graph.healing import Conflict, HealItem
+from volgraph.graph.xdata import ENCODED_KEY
 from volgraph.translators.storage.base import DOMAIN_PREFIX
 
 from ..mirror.changelog import unpacked
@@ -50,6 +51,8 @@ class Survey:
     parents: frozenset[Gfid] = frozenset()
     unknown: Mapping[int, OSError] = field(factory=dict)
     """The errors of the online replicas that may have any copy, including the only current one."""
+    recommended: int | None = None
+    """With `Need.SOURCE`, a replica whose partial copy is known to have every acknowledged write."""
 
     @property
     def is_dir(self) -> bool:
@@ -82,7 +85,10 @@ class Survey:
             item.reason, choices = UNDECIDED, rules.sources(self.copies)
         elif self.stale & absent and not self.unknown:
             item.reason = f"waiting for {' and '.join(names(afr, self.stale & absent))}"
+        if self.recommended is not None:
+            item.reason += f"; {afr.replicas.name_of(self.recommended)} has every acknowledged write"
         empty = {each for each in choices if self.copies[each].record.partial and not self.iatts[each].size}
+        empty -= {self.recommended}
         if choices := choices - empty or choices:
             versions = {afr.replicas.name_of(replica): self.iatts[replica] for replica in sorted(choices)}
             item.conflicts = (Conflict.between(item.reason, versions),)
@@ -116,7 +122,7 @@ async def survey(afr: ReplicaSet, gfid: Gfid) -> Survey:
     call = inspecting(afr, afr.replicas.own_call().with_xdata({LOCKS_KEY: 0}))
     lookups = await query(afr, call, Loc(gfid), online)
     seen = seen_in(afr, lookups, gfid)
-    errors = lookups.partition().unknown
+    _, absent, errors = lookups.partition()
     unknown = unknown_among(errors)
     copies, iatts = copies_in(seen), {replica: each.iatt for replica, each in seen.items()}
     if online and not errors and all(each.state.parked for each in seen.values()):
@@ -133,7 +139,17 @@ async def survey(afr: ReplicaSet, gfid: Gfid) -> Survey:
         need = Need.RECOVERY
     else:
         need, stale = Need.IN_USE if in_use else Need.NOTHING, stale - online
-    return Survey(gfid, need, copies, iatts, stale, frozenset(each.state.parent for each in seen.values()), unknown)
+    recommended = _recommended(afr, seen, absent) if need is Need.SOURCE else None
+    parents = frozenset(each.state.parent for each in seen.values())
+    return Survey(gfid, need, copies, iatts, stale, parents, unknown, recommended)
+
+
+def _recommended(afr: ReplicaSet, seen: Mapping[int, Seen], absent: set[int]) -> int | None:
+    """A heal takes entries out of a directory before it puts them back, and may empty a file that is encoded."""
+    found = rules.salvageable(copies_in(seen), absent - afr.replicas.resyncing, len(afr.children))
+    return min(
+        (each for each in found if seen[each].iatt.is_file and ENCODED_KEY not in seen[each].xdata), default=None
+    )
 
 
 def _blamed_by(afr: ReplicaSet, seen: Seen) -> set[int]:

@@ -5,9 +5,10 @@ import os
 
 import pytest
 
-from tests.support.cluster.strict_healing import leave_only_partial_copies, populate, strict_volume
+from tests.support.cluster.strict_healing import leave_only_partial_copies, new_stores, populate, strict_volume
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc, host
 from volgraph.graph.admin import Membership, find
+from volgraph.translators.cluster.afr.strict.rules import Record
 from volgraph.translators.common.parking import RECORD_KEY
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -108,6 +109,55 @@ async def test_partial_copies_wait_for_the_complete_one():
             await find(s.afr, Membership).prepare_eject("a")
         assert (await s.vol.heal()).clean
         assert s.tree("c")["/f"] == b"interrupted!"
+
+
+async def flag_as_partial(s, name, path):
+    await s.afr.rest()
+    xattrs = dict(s.bricks[name].store.walk())[path].xattrs
+    xattrs[RECORD_KEY] = Record.unpack(xattrs[RECORD_KEY])._replace(partial=True).pack()
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+@pytest.mark.parametrize("data", [b"acknowledged", b""])
+async def test_status_recommends_the_partial_copy_of_the_newest_term(data, is_replaced):
+    stores = new_stores()
+    async with strict_volume(stores) as s:
+        await s.vol.write_bytes("/f", b"old")
+        await s.cut("c")
+        await s.vol.write_bytes("/f", data)
+        await flag_as_partial(s, "b", "/f")
+    async with strict_volume({**stores, **new_stores("a" if is_replaced else "")}) as s:
+        await (s.vol.heal(accept="a") if is_replaced else s.cut("a"))
+        assert await s.recommended() == ["source=b"]
+        report = await s.vol.pending()
+        (item,) = [item for item in (*report.pending, *report.split_brain) if item.path == "/f"]
+        assert item.reason.endswith("b has every acknowledged write")
+        assert all("b" in [version.copy for version in each.versions] for each in item.conflicts)
+        await s.vol.heal("/f", resolve="source=b")
+        assert (await s.vol.read_bytes("/f"), saved(s)) == (data, [b"old"])
+
+
+async def test_status_recommends_no_partial_directory():
+    async with strict_volume() as s:
+        await s.vol.mkdir("/d")
+        await s.cut("c")
+        await s.vol.write_bytes("/d/f", b"new")
+        await flag_as_partial(s, "b", "/d")
+        await s.cut("a")
+        assert await s.recommended() == ["source=CHILD"]
+
+
+async def test_status_recommends_no_copy_after_the_loss_of_a_majority():
+    stores = new_stores()
+    async with strict_volume(stores) as s:
+        await leave_only_partial_copies(s)
+    async with strict_volume({**stores, **new_stores("a")}) as s:
+        await s.vol.admin.accept("a")
+        stores["a"] = s.bricks["a"].store
+    async with strict_volume({**stores, **new_stores("c")}) as s:
+        await s.vol.heal(accept="c")
+        assert "partial-copies" in await s.codes()
+        assert await s.recommended() == []
 
 
 @pytest.mark.parametrize(

@@ -124,3 +124,23 @@ def test_two_replaced_disks_allow_recovery_but_not_lockless_reads():
 
     assert rules.has_quorum(copies, 3)
     assert not rules.readable(copies, 3, is_dir=False)
+
+
+PARTIAL, STALE = Copy(Record(3, 2, 2, partial=True)), Copy(Record(1, 1))
+UNFILLED = Copy(PLACEHOLDER, replaced=True)
+SALVAGE = {
+    "beside a stale copy": ({1: PARTIAL, 2: STALE}, [], 3, {1}),
+    "beside a replaced disk": ({0: UNFILLED, 1: PARTIAL, 2: STALE}, [], 3, {1}),
+    "beside a replica without the file": ({1: Copy(Record(1, 0, 2, partial=True))}, [2], 3, {1}),
+    "beside an older partial copy": ({1: PARTIAL, 2: Copy(Record(3, 1, partial=True))}, [], 3, {1}),
+    "a source remains": ({1: PARTIAL, 2: Copy(Record(2, 2, 2))}, [], 3, set()),
+    "two replaced disks may have had a later term": ({0: UNFILLED, 1: PARTIAL, 2: UNFILLED}, [], 3, set()),
+    "three offline replicas may have one": ({1: PARTIAL, 2: STALE}, [], 5, set()),
+    "it has lost power": ({1: PARTIAL._replace(unverified=True), 2: STALE}, [], 3, set()),
+    "placeholders": ({1: Copy(PLACEHOLDER._replace(ballot=3)), 2: Copy(PLACEHOLDER)}, [], 3, set()),
+}
+
+
+@pytest.mark.parametrize(("copies", "lacking", "replicas", "expected"), SALVAGE.values(), ids=SALVAGE)
+def test_partial_copy_is_salvageable_only_if_it_has_held_the_newest_term(copies, lacking, replicas, expected):
+    assert rules.salvageable(copies, lacking, replicas) == expected
