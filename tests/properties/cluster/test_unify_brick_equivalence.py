@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+from random import Random
 
 import anyio
 import pytest
@@ -11,8 +12,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.support.cluster.path_fops import PathFops
-from tests.support.cluster.unify_bench import Bench, error_of, placement_violations, unified
+from tests.support.cluster.unify_bench import Bench, RemoteFaultyBrick, error_of, placement_violations, unified
 from volgraph.graph import Graph, Loc
+from volgraph.graph.admin import Checkable, find
+from volgraph.translators import Afr, Distribute, Shard, Unify
 from volgraph.translators.storage.memory import Memory
 
 NAMES = ("a", "b", "c", "a/x", "a/y", "b/x", "a/x/z")
@@ -96,3 +99,32 @@ def test_unify_matches_single_brick(backend: str, history: list[tuple[object, ..
 @given(history=st.lists(st.one_of(operations, operations, operations, switches), max_size=40))
 def test_unify_matches_single_brick_or_gives_enotconn_during_outages(history: list[tuple[object, ...]]) -> None:
     anyio.run(compare, history)
+
+
+MEMBERS = {
+    "default mirror": lambda name: Afr(name, [Memory(name + each) for each in "ab"]),
+    "recommended mirror": lambda name: Afr.recommended(name, [Memory(name + each) for each in "abc"]),
+    "distribute": lambda name: Distribute(name, [Memory(name + each) for each in "abc"]),
+    "shard": lambda name: Shard(name, [Memory(name + "a")]),
+    "unify": lambda name: Unify(name, [Memory(name + each) for each in "ab"], namespace=Memory(name + "n")),
+}
+
+
+@pytest.mark.anyio
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("kind", MEMBERS)
+async def test_shared_pool_of_clusters_matches_single_brick(kind: str) -> None:
+    """The steps of a shared pool carry expected gfids, which a member must not apply to its own entries."""
+    names, *children = [RemoteFaultyBrick(f"to-{name}", [MEMBERS[kind](name)]) for name in "nxy"]
+    top, reference, rng = Unify("pool", children, namespace=names, scheduler="rr"), Memory("alone"), Random(0)
+    async with Graph(top) as graph, Graph(reference) as other:
+        await graph.up(10)
+        pool, alone = PathFops(graph, top), PathFops(other, reference)
+        for number in range(600):
+            verb = rng.choice(("write", "mkdir", "unlink", "rmdir", "rename", "rename", "link"))
+            old, new = rng.sample(NAMES, 2)
+            operation = (verb, old, *{"write": [b"%d" % number], "rename": [new], "link": [new]}.get(verb, ()))
+            errors = [(await outcome(each, *operation))[1] for each in (pool, alone)]
+            assert all(errors) or not any(errors), operation  # of two reasons to refuse, either may be given
+        assert await pool.tree() == await alone.tree()
+        assert [each for each in await find(top, Checkable).check() if each.needs_attention] == []

@@ -8,11 +8,12 @@ import anyio
 import attrs
 import pytest
 
+from tests.support.cases import nightly_except
 from tests.support.cluster.path_fops import PathFops
 from tests.support.cluster.unify_bench import MultiClientRoot, error_of
 from volgraph.graph import Acknowledged, Graph, ReadyReply, Translator
 from volgraph.graph.admin import Checkable, find
-from volgraph.translators import Memory, Unify
+from volgraph.translators import Afr, Memory, Unify
 from volgraph.translators.cluster.unify import intents
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -60,8 +61,8 @@ async def populate(client):
 
 
 @asynccontextmanager
-async def two_clients(disks):
-    bricks, stalls = [Memory(f"brick{number}") for number in range(disks + 1)], [Stall(), Stall()]
+async def two_clients(disks, member=Memory):
+    bricks, stalls = [member(f"brick{number}") for number in range(disks + 1)], [Stall(), Stall()]
 
     def pool(stall):
         names, *children = [Lockless(f"to-{brick.name}", [brick], stall=stall) for brick in bricks]
@@ -69,6 +70,7 @@ async def two_clients(disks):
 
     pools = [*map(pool, stalls)]
     async with Graph(MultiClientRoot("fork", pools)) as graph:
+        await anyio.sleep(1)  # mirrors start up
         for each in pools:
             each._scheduler.turn = 0
         slow, rival = (PathFops(graph, each) for each in pools)
@@ -77,9 +79,9 @@ async def two_clients(disks):
         yield slow, stalls[0], rival
 
 
-async def race(step, rivals, disks, at):
+async def race(step, rivals, disks, member, at):
     """Return the errno of `step`, those of `rivals`, the tree and the findings. Return None if it has no fop `at`."""
-    async with two_clients(disks) as (slow, stall, rival):
+    async with two_clients(disks, member) as (slow, stall, rival):
         stall.at = at
         stalled = slow.graph.tasks.start(perform(slow, step))
         with anyio.move_on_after(1) as timeout:
@@ -107,12 +109,12 @@ async def in_order(step, rivals, position):
         return errno.ESTALE if position is None else errors.pop(position), errors, await client.tree()
 
 
-async def anomalies(step, rivals, disks):
+async def anomalies(step, rivals, disks, member=Memory):
     """Return the results that no order of the steps explains. After ENOTCONN, `step` may have had its effect or not."""
     serial = [await in_order(step, rivals, position) for position in (None, *range(len(rivals) + 1))]
     found = []
     for at in count():
-        if (result := await race(step, rivals, disks, at)) is None:
+        if (result := await race(step, rivals, disks, member, at)) is None:
             break
         error, errors, tree, findings = result
         allowed = [each[1:] for each in serial if error == errno.ENOTCONN or bool(each[0]) == bool(error)]
@@ -133,12 +135,22 @@ RACES = {
     "mkdir n": ["rmdir n; create n B", "rmdir n; mkdir n; create n/x B"],
     "rmdir d": ["rmdir d; mkdir d", "rename e d", "rename d n", "rmdir d; mkdir d; create d/x B"],
 }
+CASES = [(step, each) for step, rivals in RACES.items() for each in rivals]
+IN_CI = [("create n A", "find n"), ("rename g f", "rename h f")]
 
 
 @pytest.mark.parametrize("disks", [1, 2])
-@pytest.mark.parametrize(("step", "rivals"), [(step, each) for step, rivals in RACES.items() for each in rivals])
+@pytest.mark.parametrize(("step", "rivals"), CASES)
 async def test_stalled_client_leaves_the_files_of_a_rival_intact(step, rivals, disks):
     assert await anomalies(step, rivals.split("; "), disks) == []
+
+
+@pytest.mark.parametrize(("step", "rivals"), nightly_except(CASES, ci=IN_CI))
+async def test_recommended_mirrors_check_the_steps_of_a_stalled_client(step, rivals):
+    def mirror(name):
+        return Afr.recommended(name, [Memory(name + each) for each in "abc"])
+
+    assert await anomalies(step, rivals.split("; "), 1, mirror) == []
 
 
 @pytest.mark.parametrize(

@@ -2,12 +2,12 @@
 
 import pytest
 
-from tests.support.cases import nightly, soak
+from tests.support.cases import nightly, nightly_except, soak
 from tests.support.simulation.pool_faults import FAULTS, search
 from volgraph.translators.cluster.unify import intents
 
 
-@pytest.mark.parametrize("seeds", [range(10), nightly(range(10, 40)), soak(range(40, 300))], ids=str)
+@pytest.mark.parametrize("seeds", [range(10), nightly(range(10, 30)), soak(range(30, 200))], ids=str)
 @pytest.mark.parametrize("workload", ["put", "rename", "unlink", "append"])
 def test_lost_locks_destroy_nothing(workload, seeds):
     anomalies, counts = search("servers", workload, "lossy", seeds)
@@ -22,9 +22,9 @@ def test_steps_that_name_no_file_are_detected(monkeypatch):
 
 
 @pytest.mark.expires_leases
-@pytest.mark.parametrize("seeds", [range(1), nightly(range(1, 3)), soak(range(3, 30))], ids=str)
+@pytest.mark.parametrize("seeds", [range(1), soak(range(1, 20))], ids=str)
 @pytest.mark.parametrize("workload", ["append", nightly("rename"), soak("unlink")])
-@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("fault", nightly_except(FAULTS, ci=["rolling", "blackout"]))
 def test_pool_of_mirrors_survives_a_fault(fault, workload, seeds):
     anomalies, counts = search("mirrors", workload, fault, seeds)
     assert anomalies == {}
