@@ -5,6 +5,8 @@ import pytest
 from tests.proofs.put_counter import prove
 from volgraph import Volume, testing
 
+pytestmark = pytest.mark.expires_leases
+
 
 @pytest.mark.parametrize(
     ("stack", "faults_min"),
