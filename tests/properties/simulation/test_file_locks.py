@@ -53,6 +53,15 @@ def start(file, type=WRITE):
     return file._caller.graph.tasks.start(set_lock(file, type))
 
 
+async def later(seconds, work):
+    await anyio.sleep(seconds)
+    await work
+
+
+async def reset(cluster, host, server):
+    cluster.network.cut(host, server)
+
+
 async def leave_leftover(cluster, file, servers, type=WRITE):
     """x takes a lock and releases it, but its links to these servers have gone silent."""
     await set_lock(file, type)
@@ -77,9 +86,9 @@ async def test_holder_keeps_lock_through_resets_and_restarts_while_others_wait(s
     cluster, (ours, *theirs) = await open_files(stack, "x" + "yz" * 3, **options)
     await set_lock(ours, WRITE)
     waits = [start(file) for file in theirs[:standbys]]
-    for reset, restarted in "ab", "bc", "ca", "ac":
+    for was_reset, restarted in "ab", "bc", "ca", "ac":
         await anyio.sleep(8)
-        cluster.network.cut("x", reset)
+        cluster.network.cut("x", was_reset)
         await anyio.sleep(3)
         assert holders(cluster, ours) == "abc"
         await restart(cluster, restarted)
@@ -295,6 +304,88 @@ async def test_failed_request_that_has_weakened_a_lock_does_not_hide_its_loss(st
     with pytest.raises(BlockingIOError):
         await set_lock(ours, READ, wait=False, length=2)
     assert cluster.mirrors["x"].application_locks.unrecovered() == {0}
+
+
+async def test_cancelled_upgrade_keeps_the_shared_lock_although_its_withdrawal_crosses_the_grant(stack):
+    cluster, (ours, theirs) = await open_files(stack, "xy")
+    cluster.disconnect("c")
+    cluster.network.set_latency("x", "a", 0.1)
+    for file in ours, theirs:
+        await set_lock(file, READ)
+    with anyio.move_on_after(1.05) as upgrade:
+        theirs._caller.graph.tasks.start(later(1, set_lock(theirs, UNLOCK)))
+        await set_lock(ours, WRITE)
+    await anyio.sleep(2)
+    assert (upgrade.cancelled_caught, holders(cluster, ours)) == (True, "ab")
+    await set_lock(theirs, READ, wait=False)
+    await ours.pread(1, 0)
+
+
+async def test_cancelled_downgrade_keeps_the_shared_lock(stack):
+    cluster, (ours, theirs) = await open_files(stack, "xy")
+    await set_lock(ours, WRITE)
+    reading = start(theirs, READ)
+    await anyio.sleep(1)
+    cluster.network.set_latency("x", "c", 0.1)
+    with anyio.move_on_after(0.15) as downgrade:
+        await set_lock(ours, READ)
+    await briefly(reading)
+    await anyio.sleep(2)
+    assert (downgrade.cancelled_caught, holders(cluster, ours), holders(cluster, theirs)) == (True, "abc", "abc")
+    await ours.pread(1, 0)
+
+
+# --- several threads of one owner -------------------------------------------------------------------------------------
+
+
+async def test_second_wait_of_an_owner_outlasts_the_cancellation_of_the_first(stack):
+    cluster, (ours, theirs) = await open_files(stack, "xy")
+    await set_lock(ours, WRITE)
+    second = theirs._caller.graph.tasks.start(later(0.3, set_lock(theirs, WRITE)))
+    with anyio.move_on_after(2):
+        await set_lock(theirs, WRITE)
+    await anyio.sleep(2)
+    await set_lock(ours, UNLOCK)
+    await briefly(second)
+    await anyio.sleep(1)
+    assert holders(cluster, theirs) == "abc"
+
+
+async def test_both_waits_of_an_owner_pass_a_leftover(stack):
+    cluster, (ours, theirs) = await open_files(stack, "xy")
+    await set_lock(ours, WRITE)
+    waits = [start(theirs), start(theirs)]
+    await anyio.sleep(2)
+    cluster.network.partition("x", "a")
+    start(ours, UNLOCK)
+    await anyio.sleep(3)
+    assert [each.settled and each.error is None for each in waits] == [True, True]
+
+
+@pytest.mark.parametrize("delay", [0.28, 0.3, 0.32, 0.34, 0.36, 0.38])
+async def test_waiter_that_releases_a_replica_leaves_its_owner_the_lock_of_another_thread(stack, delay):
+    cluster, (ours, theirs) = await open_files(stack, "xy")
+    for server in "abc":
+        cluster.network.set_latency("y", server, 0.02)
+    await set_lock(ours, WRITE, length=1)
+    with anyio.move_on_after(10):
+        second = theirs._caller.graph.tasks.start(later(2 + delay, set_lock(theirs, WRITE, start=1, length=1)))
+        ours._caller.graph.tasks.start(later(2, reset(cluster, "x", "a")))
+        await set_lock(theirs, WRITE, length=2)
+    await second
+    assert holders(cluster, theirs) == "abc"
+
+
+async def test_unlock_by_another_thread_leaves_no_hole_in_a_lock_that_is_being_acquired(stack):
+    cluster, (ours,) = await open_files(stack, "x")
+    cluster.network.set_latency("x", "c", 0.1)
+    locking = ours._caller.graph.tasks.start(set_lock(ours, WRITE, length=2))
+    await anyio.sleep(0.05)
+    await set_lock(ours, UNLOCK, length=1)
+    await locking
+    assert [(each.start, each.end) for brick in cluster.bricks.values() for each in locks_of(ours, brick)] == [
+        (0, 2)
+    ] * 3
 
 
 # --- fuzzing ----------------------------------------------------------------------------------------------------------

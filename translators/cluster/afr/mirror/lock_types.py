@@ -148,6 +148,12 @@ class FcntlLock:
         to.wind(children, Translator.lk, call, self.target, LockCommand.WAIT if wait else LockCommand.SET, self.flock)
 
     def unlock(self, to: Answers[Any], children: Sequence[Translator], call: Call, domain: str) -> None:
-        pieces = self.kept() if call.asked(WITHDRAW_KEY) is None else ()
-        for flock in pieces or [attrs.evolve(self.flock, type=LockType.UNLOCK)]:
+        pieces = self.kept()
+        is_withdrawal = call.asked(WITHDRAW_KEY) is not None
+        if is_withdrawal or not pieces:
+            whole = attrs.evolve(self.flock, type=LockType.UNLOCK)
+            to.wind(children, Translator.lk, call, self.target, LockCommand.SET, whole)
+        if is_withdrawal:  # if it has crossed the grant, it has unlocked the pieces too
+            call = call.with_xdata(None)
+        for flock in pieces:
             to.wind(children, Translator.lk, call, self.target, LockCommand.SET, flock)

@@ -68,6 +68,12 @@ class Waiter:
     """What the other replicas had granted when this wait began."""
     after_wait: Callable[[], Awaitable[object]] | None = None
     """Awaited after each blocking wait, before the next replica is asked."""
+    withdrawal: Answers[Any] | None = None
+    """The replies to the withdrawal of the last blocking request, if that was withdrawn."""
+    on_undo: Callable[[Collection[int]], None] = lambda children: None
+    """Called when the request is undone on these replicas. That also undoes the owner's overlapping requests."""
+    disturbed: set[int] = field(factory=set)
+    """The replicas on which the owner has unlocked part of the range since this request was sent."""
     on_dropped: Callable[[int], None] = lambda child: None
     """Called for a replica on which undoing the request has cost the owner what it held in the range before."""
     since: dict[int, int] = field(factory=dict)
@@ -95,6 +101,10 @@ class Waiters:
             self._waiters[key].remove(waiter)
             if not self._waiters[key]:
                 del self._waiters[key]
+
+    def has_earlier_twin(self, waiter: Waiter, call: Call, lock: Lock, domain: str) -> bool:
+        """Return whether the same owner has begun to request the same range before this waiter."""
+        return self._waiters[_key(call, lock, domain)][0] is not waiter
 
     def give_up(self, call: Call, lock: Lock, domain: str) -> None:
         """Cancel a wait because the caller unlocked. Of several identical waits only the last ends, as on a brick."""
@@ -159,6 +169,7 @@ class LockAcquisition:
 
     async def _release(self, children: Sequence[int]) -> None:
         afr = self.afr
+        self.waiter.on_undo(children)
         for outcome in await wait_for_unlocks(afr, unlock(afr, children, self.call, self.lock, self.domain)):
             if outcome.errno == errno.EAGAIN:  # the request has weakened a lock, and another client has moved in
                 self.waiter.on_dropped(afr.replicas.index[outcome.child])
@@ -178,7 +189,7 @@ class LockAcquisition:
         this one are blocked here.
         """
         if not self.waiter.gave_up:
-            self.waiter.kept, self.waiter.waits_on = self.granted, child
+            self.waiter.kept, self.waiter.waits_on, self.waiter.withdrawal = self.granted, child, None
             await self._block(child)
             self.waiter.waits_on = None
             await self._run_after_wait()
@@ -207,6 +218,7 @@ class LockAcquisition:
         afr, answers = self.afr, Answers[Any]()
         for child in sorted(set(children) - afr.fencing.fenced):
             self.waiter.since[child] = afr.replicas.departures[child]
+            self.waiter.disturbed.discard(child)
             self.lock.take(answers, (afr.children[child],), self.call, self.domain, wait)
         return answers
 
@@ -245,14 +257,16 @@ class FileLockAcquisition(LockAcquisition):
 
     lock: FcntlLock
 
-    def __init__(self, afr: ReplicaSet, call: Call, lock: FcntlLock, waiter: Waiter, surveys: Surveys) -> None:
+    def __init__(
+        self, afr: ReplicaSet, call: Call, lock: FcntlLock, waiter: Waiter, waiters: Waiters, surveys: Surveys
+    ) -> None:
         super().__init__(afr, call, lock, "", waiter)
-        self.surveys, self.follows_majority = surveys, follows_majority(afr)
+        self.waiters, self.surveys, self.follows_majority = waiters, surveys, follows_majority(afr)
 
     @property
-    def busy(self) -> list[int]:
-        """The online replicas on which another client holds the lock, except those with a leftover."""
-        busy = [child for child in super().busy if child in self.afr.replicas.up]
+    def blocking(self) -> list[int]:
+        """The `busy` replicas that the request needs: those that are online, and have no leftover."""
+        busy = [child for child in self.busy if child in self.afr.replicas.up]
         leftovers = self._leftovers if busy else ()
         return [child for child in busy if child not in leftovers]
 
@@ -271,7 +285,7 @@ class FileLockAcquisition(LockAcquisition):
 
     async def acquire(self, wait: bool) -> None:
         await self._try_missing(wait)
-        if not self.busy:
+        if not self.blocking:
             return
         if self._has_quorum and self.lock.is_covered():
             return  # a downgrade cannot conflict, except on a replica where the owner has yet to regain its lock
@@ -280,37 +294,50 @@ class FileLockAcquisition(LockAcquisition):
         await self._wait_in_turn()
 
     async def _try_missing(self, wait: bool) -> None:
-        """Try the lock on the online replicas that have not granted it, or have reconnected since."""
+        """Try the lock on the online replicas that have not granted it, or may have dropped it since."""
         replicas = self.afr.replicas
-        await self._take(replicas.up - self.granted.on(replicas), wait=False)
+        await self._take(replicas.up - (self.granted.on(replicas) - self.waiter.disturbed), wait=False)
         if not self.follows_majority:
             return
         self.surveys.granted(self.call, self.lock, self.granted.children)
-        if not super().busy or not self._has_quorum:
+        if not self.busy or not self._has_quorum:
             return
-        # A leftover is checked again before each use. A new one is found here only for a caller that does not wait,
-        # because the majority that it keeps meanwhile is usually about to go to a waiter.
-        if not wait or not self.busy:
+        # Each use of a leftover checks it again. A caller that will wait looks for new ones later, because the majority
+        # that it would keep meanwhile is usually about to go to another waiter.
+        passes_leftover = not self.blocking
+        if passes_leftover or not wait:
             await self.surveys.take(self.call, self.lock)
 
     async def _wait_in_turn(self) -> None:
-        """Block on the first busy replica, try the others, and repeat that until none is busy."""
-        order = self.afr.replicas.order
-        last: int | None = None
+        """Block on the first replica that is `blocking`, try the others, and repeat that until none is."""
+        replicas, waiter = self.afr.replicas, self.waiter
+        waited_on: int | None = None
         turns = 0
-        while not self.waiter.gave_up and (self.busy or self._needs_retry):
-            first = next(iter(self.busy), None)
-            if first is not None and last is not None and order.index(last) < order.index(first):
-                await self._release(self.afr.replicas.after(first, self.granted.children))  # it keeps its turn
+        while not waiter.gave_up and (self.blocking or self._needs_retry):
+            first = next(iter(self.blocking), None)
+            if first is not None and waited_on in replicas.before(first, replicas.up):  # it has its turn
+                await self._release(replicas.after(first, self.granted.children))
             else:
                 await self.unlock()
-            if (turns := turns + 1) > TURNS_MAX:
+            turns += 1
+            if turns > TURNS_MAX:
                 await self.afr.seams.clock.sleep(HANDOVER_SECONDS)
-            if first is not None:
+            if self._has_earlier_twin:
+                await self._wait_for_twin()
+            elif first is not None:
                 await self._wait_on(first)
-            last = first
-            if not self.waiter.gave_up:
+                waited_on = first
+            if not waiter.gave_up:
                 await self._try_missing(wait=True)
+
+    @property
+    def _has_earlier_twin(self) -> bool:
+        return self.waiters.has_earlier_twin(self.waiter, self.call, self.lock, self.domain)
+
+    async def _wait_for_twin(self) -> None:
+        """Stay out of the queue, in which a withdrawal could not tell two such requests of one owner apart."""
+        while self._has_earlier_twin and not self.waiter.gave_up:
+            await self.afr.seams.clock.sleep(HANDOVER_SECONDS)
 
     @property
     def _needs_retry(self) -> bool:
@@ -334,13 +361,20 @@ class FileLockAcquisition(LockAcquisition):
             raise
         self.outcomes.pop(child, None)
         outcome = (await waiting).get(child)
-        was_withdrawn = waiter.waits_on is None
-        if outcome is None or (was_withdrawn and outcome.errno == errno.ECANCELED):
+        if outcome is None:  # the replica is fenced, and was not asked
             return
-        self.outcomes[child] = outcome
-        if was_withdrawn:  # a withdrawal that finds no request unlocks the range, and with it what the owner held
-            waiter.on_dropped(child)
-            await self._release([child] if outcome.ok else [])
+        if waiter.withdrawal is None:
+            self.outcomes[child] = outcome
+        elif outcome.errno != errno.ECANCELED:
+            self.outcomes[child] = outcome
+            await self._undo_late_withdrawal(child, waiter.withdrawal)
+
+    async def _undo_late_withdrawal(self, child: int, withdrawal: Answers[Any]) -> None:
+        """Handle a withdrawal that has found no request, and so has unlocked the range before it restored `kept`."""
+        if not all(each.ok for each in await wait_for_unlocks(self.afr, withdrawal)):
+            self.waiter.on_dropped(child)
+        if self.outcomes[child].ok:
+            await self._release([child])
 
     async def _check_wait(self, child: int, waiting: ReplyFuture[Any]) -> None:
         # A replica replies to the survey after any grant, so one that is only distant does not seem to block.
@@ -366,8 +400,10 @@ def withdraw(afr: ReplicaSet, waiter: Waiter, call: Call, lock: Lock, domain: st
     """Withdraw the waiter's blocked request, at most once: a second unlock could release a lock held earlier."""
     child, waiter.waits_on = waiter.waits_on, None
     if child is not None:
+        waiter.withdrawal = Answers()
+        waiter.on_undo([child])
         withdrawing = call.with_xdata({**(call.xdata or {}), WITHDRAW_KEY: 1})
-        lock.unlock(Answers(), (afr.children[child],), withdrawing, domain)
+        lock.unlock(waiter.withdrawal, (afr.children[child],), withdrawing, domain)
 
 
 class CallerLocks:
@@ -401,6 +437,7 @@ class CallerLocks:
             withdraw(afr, waiter, call, lock, domain)
             waiter.unlocking = work
             if work.settled:
+                waiter.on_undo(waiter.holds)
                 waiter.unlocking = afr.tasks.start(wait_for_unlocks(afr, unlock(afr, waiter.holds, call, lock, domain)))
             raise
 
@@ -436,7 +473,7 @@ class CallerLocks:
 
     def _acquisition(self, call: Call, lock: Lock, domain: str, waiter: Waiter) -> LockAcquisition:
         if isinstance(lock, FcntlLock):
-            return FileLockAcquisition(self._afr, call, lock, waiter, self._surveys)
+            return FileLockAcquisition(self._afr, call, lock, waiter, self.waiters, self._surveys)
         return LockAcquisition(self._afr, call, lock, domain, waiter)
 
     async def _revalidate(self, lock: Lock, wait: bool) -> None:

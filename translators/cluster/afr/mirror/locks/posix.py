@@ -18,6 +18,7 @@ import math
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import contextmanager
 from functools import partial
+from itertools import permutations
 from typing import Any, NamedTuple
 
 from volgraph.graph import (
@@ -67,6 +68,10 @@ class FileLockOwner(NamedTuple):
     gfid: Gfid
 
 
+def _overlap(first: Flock, second: Flock) -> bool:
+    return all(not one.length or other.start < one.start + one.length for one, other in permutations((first, second)))
+
+
 class ApplicationLocks:
     """The fcntl locks held by the callers of one afr."""
 
@@ -82,7 +87,7 @@ class ApplicationLocks:
         self.held = FdLocks()
         self._users: dict[Fd, OpenFd] = {}
         """The open fds on which a lock has ever been requested."""
-        self._requests: dict[FileLockOwner, list[Waiter]] = {}
+        self._requests: dict[FileLockOwner, dict[Waiter, Flock]] = {}
         """Each owner's requests in flight."""
         self._reacquiring: dict[FileLockOwner, ReplyFuture[None]] = {}
         """A future for each owner whose lock is being reacquired, settled when that is done.
@@ -118,6 +123,7 @@ class ApplicationLocks:
         with self._request(fd, owner, slot, flock) as waiter:
             if flock.type == LockType.UNLOCK:
                 self.held.unlocked(call.client, call.lk_owner, fd.gfid, flock)
+                waiter.on_undo(self._all_children)
                 reply: Locked = await self._callers.unlock(call, FcntlLock(fd, flock), "")
                 return reply
             return await self._take(call, fd, slot, command == LockCommand.WAIT, flock, waiter)
@@ -142,11 +148,17 @@ class ApplicationLocks:
         if len(self.held) >= LOCKS_MAX:
             raise fail(errno.ENOLCK, f"{afr.name}: {LOCKS_MAX} locks are held")
         lock = FcntlLock(fd, flock, partial(self.held.kept, call.client, call.lk_owner, fd.gfid, flock))
+        if lock.is_covered():  # a downgrade cannot be undone, because a reader may move in immediately
+            earlier = self.held.overlapping(call.client, call.lk_owner, fd.gfid, flock)
+            self.held.taken(call, call.lk_owner, fd, flock, frozenset.intersection(*(each.on for each in earlier)))
         granted = await self._callers.hold(call, lock, "", wait, waiter)
+        while waiter.disturbed.intersection(granted.children):  # by another thread of the owner
+            granted = await self._callers.hold(call, lock, "", wait, waiter)
         on = granted.on(afr.replicas)
         here = fd.slots.get(afr) is slot
         if not here or (slot is not None and slot.lost) or not afr.replicas.quorum.met(on):
             self.held.unlocked(call.client, call.lk_owner, fd.gfid, flock)
+            waiter.on_undo(self._all_children)
             await self._callers.unlock(call, FcntlLock(fd, flock), "")
             self._files.refuse_lost(fd)
             raise fail(errno.ENOTCONN if here else errno.EBADF, fd.gfid)
@@ -168,10 +180,10 @@ class ApplicationLocks:
     @contextmanager
     def _request(self, fd: Fd, owner: FileLockOwner, slot: OpenFd | None, flock: Flock) -> Iterator[Waiter]:
         """Track a request of this owner for the duration of the block, or after a cancellation until it is undone."""
-        waiter = Waiter(
-            after_wait=partial(self._after_wait, fd, owner), on_dropped=partial(self._range_dropped, owner, flock)
-        )
-        self._requests.setdefault(owner, []).append(waiter)
+        waiter = Waiter(after_wait=partial(self._after_wait, fd, owner))
+        waiter.on_undo = partial(self._disturb, owner, flock, waiter)
+        waiter.on_dropped = partial(self._range_dropped, owner, flock)
+        self._requests.setdefault(owner, {})[waiter] = flock
         try:
             yield waiter
         finally:
@@ -182,8 +194,14 @@ class ApplicationLocks:
             if slot is not None and slot.missing & self._afr.replicas.up:
                 self.wake()
 
+    def _disturb(self, owner: FileLockOwner, flock: Flock, sender: Waiter | None, children: Collection[int]) -> None:
+        """Record an unlock in the owner's other requests for that range, since it also takes their grants."""
+        for waiter, wanted in self._requests.get(owner, {}).items():
+            if waiter is not sender and _overlap(flock, wanted):
+                waiter.disturbed.update(children)
+
     def _request_over(self, owner: FileLockOwner, waiter: Waiter) -> None:
-        self._requests[owner].remove(waiter)
+        del self._requests[owner][waiter]
         if not self._requests[owner]:
             del self._requests[owner]
 
@@ -213,6 +231,8 @@ class ApplicationLocks:
                 if (lock.client, lock.owner, lock.fd.gfid) == (call.client, call.lk_owner, fd.gfid):
                     fencing.unlock(Answers(), list(fencing.fenced), FcntlLock(lock.fd, lock.flock), lock.call, "")
         self.held.unlocked(call.client, call.lk_owner, fd.gfid)
+        if self._requests:
+            self._disturb(FileLockOwner(call.client, call.lk_owner, fd.gfid), Flock(), None, self._all_children)
 
     def released(self, fd: Fd) -> None:
         self._users.pop(fd, None)
@@ -305,10 +325,11 @@ class ApplicationLocks:
             slot.lost = True
             self._afr.graph.node_changed()  # the lock's `with` block then tries the fd
         for lock in self.held.released(lost.fd):
-            self._afr.tasks.start(self._unlock(lock, lock.on))
+            self._afr.tasks.start(self._unlock(lock, lock.on | self._afr.replicas.up))
 
     async def _unlock(self, lock: FdLock, children: Collection[int]) -> None:
         afr, unlocks = self._afr, Answers[Any]()
+        self._disturb(FileLockOwner(lock.client, lock.owner, lock.fd.gfid), lock.flock, None, children)
         afr.fencing.unlock(unlocks, children, FcntlLock(lock.fd, lock.flock), lock.call, "")
         await afr.fencing.gather(unlocks, frozenset(afr.replicas.up))
 
