@@ -591,6 +591,10 @@ class Remote(ABC):
         """Process the messages that have arrived, while the event loop is blocked."""
         return
 
+    def _is_receiving(self, seconds: float) -> bool:
+        """Return whether a part of a reply has arrived in the last `seconds`, and the rest has not."""
+        return False
+
     def _expects_reply(self, patience: float) -> bool:
         """Return whether a call is in flight, and the server has been silent for less than `patience` seconds."""
         return False

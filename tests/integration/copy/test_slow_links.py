@@ -5,10 +5,11 @@ import pytest
 
 from tests.support.follow import NEVER
 from tests.support.mirror_kinds import on_both_kinds
-from tests.support.protocol.distant_mirror import MIB, served, served_mirror, simulate
+from tests.support.protocol.distant_mirror import MIB, SlowLinks, served, served_mirror, simulate
 from volgraph.admin import admin_of
 from volgraph.graph import Call
 from volgraph.graph.sparse import SparseReader
+from volgraph.testing.runtime.network import SimConnection
 from volgraph.translators import Follow, Memory, Unify
 
 MEGABIT = 125e3
@@ -29,13 +30,17 @@ async def seconds_to_cancel(work, after):
 
 
 @on_both_kinds
-def test_copy_keeps_its_connections_at_500_kbit_per_replica(large, mirror_kind):
+def test_copy_keeps_its_connections_at_500_kbit_per_replica(large, mirror_kind, monkeypatch, caplog):
+    monkeypatch.setattr(SimConnection, "unsent", 0)  # a real socket's buffer hides the progress of a whole block
+
     async def main():
-        async with served_mirror(mirror_kind, bytes_per_second=MEGABIT / 2 * len(mirror_kind.replicas)) as volume:
+        async with served_mirror(mirror_kind, bytes_per_second=MEGABIT / 2, links=SlowLinks) as volume:
             await volume.copy_in(large, "/f")
-            assert await volume.read_bytes("/f") == DATA
+            with anyio.fail_after(2 * len(DATA) / (MEGABIT / 2)):  # fencing each replica in turn would never end
+                assert await volume.read_bytes("/f") == DATA
 
     simulate(main)
+    assert "offline" not in caplog.text
 
 
 @on_both_kinds

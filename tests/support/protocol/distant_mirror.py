@@ -1,5 +1,6 @@
 """Served volumes 20 ms away, on virtual time and with limited bandwidth."""
 
+from collections import defaultdict, deque
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 
@@ -7,12 +8,34 @@ import anyio
 
 import volgraph
 from benchmarks.tiers import LimitedUplinks
-from volgraph.testing import run, simulated
+from volgraph.testing import SimNetwork, run, simulated
+from volgraph.testing.runtime.network import now
 from volgraph.translators import Afr, Client, Memory, Server
 
 MIB = 1 << 20
 GIGABIT = 125e6
 ROUND_TRIP = 0.02
+
+
+class SlowLinks(SimNetwork):
+    """A network on which each link has its own bandwidth, and a large message arrives bit by bit, as over TCP."""
+
+    SEGMENT_BYTES = 16 << 10
+
+    def __init__(self, one_way, bytes_per_second):
+        super().__init__(1, delay=(one_way, one_way))
+        self._bytes_per_second, self._sizes, self._busy_until = bytes_per_second, deque(), defaultdict(float)
+
+    def pieces(self, data):
+        pieces = [data[at : at + self.SEGMENT_BYTES] for at in range(0, len(data), self.SEGMENT_BYTES)]
+        self._sizes += map(len, pieces)
+        return pieces
+
+    def transit_time(self, sender, receiver):
+        size = self._sizes.popleft() if self._sizes else 0
+        done = max(now(), self._busy_until[sender, receiver]) + size / self._bytes_per_second
+        self._busy_until[sender, receiver] = done
+        return done - now() + super().transit_time(sender, receiver)
 
 
 def simulate(main, seed=1):
@@ -24,9 +47,9 @@ def mirror(clients):
 
 
 @asynccontextmanager
-async def served(bricks, top=mirror, bytes_per_second=GIGABIT):
+async def served(bricks, top=mirror, bytes_per_second=GIGABIT, links=LimitedUplinks):
     """Serve each brick on its own host, and open the volume that `top` builds from their clients."""
-    network, clients = LimitedUplinks(ROUND_TRIP / 2, bytes_per_second), []
+    network, clients = links(ROUND_TRIP / 2, bytes_per_second), []
     async with AsyncExitStack() as stack:
         for brick in bricks:
             name = brick.name

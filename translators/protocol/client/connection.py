@@ -470,6 +470,9 @@ class Calls:
         oldest = next(iter(self._calls.values()), None)
         return oldest is not None and self._now() - max(self._heard_at, oldest.sent_at) < patience
 
+    def is_receiving(self, seconds: float) -> bool:
+        return bool(self._records.partial) and self._now() - self._heard_at < seconds
+
     def _silent_since(self) -> float:
         """Return when the server's silence began, or `FOREVER` if no call is in flight or there is no ping timeout."""
         if not self._ping_timeout or not self._calls:
