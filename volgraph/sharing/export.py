@@ -103,10 +103,11 @@ def _configuration(node: Translator) -> object:
 
 
 def _values(node: Translator) -> Iterator[tuple[Option, str, object]]:
-    """Yield each non-default option with its key and value. A family yields each member."""
+    """Yield each option that differs from leaving it out, with its key and value. A family yields each member."""
     for declared in options_of(type(node)):
         value = getattr(node, declared.field)
-        if _comparable(value) == _comparable(_default(node, declared)):
+        is_default = _comparable(value) == _comparable(_default(node, declared))
+        if is_default and not (declared.field in node._explicit_defaults and options._is_chosen(node, declared.field)):
             continue
         if not declared.is_family:
             yield declared, declared.key, value

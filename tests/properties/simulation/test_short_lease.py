@@ -6,7 +6,8 @@ import pytest
 import volgraph
 from tests.support.simulation.file_locks import PATH, locking_clients
 from tests.support.simulation.silence import briefly
-from volgraph.translators import Client
+from volgraph.graph import children_first
+from volgraph.translators import Afr, Client, Memory, Server, Shard, Trash, Unify
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time, pytest.mark.expires_leases]
 
@@ -63,6 +64,34 @@ def test_timeout_in_a_spec_is_the_lease_even_if_it_is_the_default(option, lease)
     mirror = "volume mirror\ntype cluster/afr\noption strict-writes on\nsubvolumes a b c\nend-volume\n"
     graph = volgraph.link(volgraph.parse("".join(link.format(name, option) for name in "abc") + mirror))
     assert [node._lease for node in graph.nodes if isinstance(node, Client)] == [lease] * 3
+
+
+def remote_mirror(**options):
+    return Afr.recommended(
+        "mirror", [Client(name, remote_host=name, remote_subvolume=name, **options) for name in "abc"]
+    )
+
+
+def leases_below(top):
+    return {node._lease for node in children_first(top) if isinstance(node, Client)}
+
+
+@pytest.mark.parametrize(("options", "lease"), [({}, 3), ({"ping_timeout": 10}, 10)])
+def test_lease_survives_the_export_of_a_spec(options, lease):
+    assert leases_below(volgraph.link(volgraph.to_spec(remote_mirror(**options))).top) == {lease}
+
+
+@pytest.mark.parametrize(
+    ("above", "lease"),
+    [
+        (lambda mirror: Trash("trash", [mirror]), 3),
+        (lambda mirror: Trash("trash", [Shard("shard", [mirror])]), 10),
+        (lambda mirror: Unify("pool", [mirror], namespace=Memory("names")), 10),
+        (lambda mirror: Server("server", [mirror]), 10),
+    ],
+)
+def test_mirror_keeps_the_long_lease_for_those_that_lock_through_it(above, lease):
+    assert leases_below(volgraph.Graph(above(remote_mirror())).top) == {lease}
 
 
 async def test_holder_of_a_file_lock_keeps_its_grace():

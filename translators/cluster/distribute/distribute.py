@@ -178,6 +178,7 @@ class Distribute(Translator, Placed, HashesNames):
     children_allowed: ClassVar[tuple[int, int | None]] = (1, None)
     loses: ClassVar[frozenset[Capability]] = frozenset((Capability.JOURNAL,))  # see `xattrop`
     ignored_options: ClassVar[frozenset[str]] = frozenset(("*",))
+    _relies_on_locks: ClassVar[bool] = True
 
     def __attrs_post_init__(self) -> None:
         patterns = [each for each in (self.extra_names, self.rsync_names) if each != NO_PATTERN]

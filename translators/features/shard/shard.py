@@ -139,6 +139,7 @@ class Shard(Translator, Placed, ChangeSource):
 
     ignored_options = frozenset(("shard-lru-limit", "shard-deletion-rate"))
     """Large writes are preferred, because each extending write costs several round trips to update the size."""
+    _relies_on_locks = True
 
     _files: Inodes[ShardedFile] = attrs.field(init=False, factory=lambda: Inodes(ShardedFile))
     _blocks: Blocks = attrs.field(init=False)
