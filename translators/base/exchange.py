@@ -546,6 +546,8 @@ class Gate(Exchange):
         while self._no_calls is not None:
             await self._no_calls
         if (fd := self._lost_among(args)) is not None and fd in self._copies:
+            if any(type(each) is Fd and self._copies.get(each) is not self._copies[fd] for each in args):
+                raise fail(errno.EXDEV, fd.gfid)  # the caller of copy_file_range then reads and writes
             return await getattr(self._copies[fd], name)(*args, **kwargs)
         return await Exchange._forward(self, name, args, kwargs)
 

@@ -3,6 +3,7 @@
 import errno
 import random
 
+import anyio
 import pytest
 
 import volgraph
@@ -10,7 +11,7 @@ from tests.support.gluster.volfiles import volume
 from tests.support.mirror_kinds import DEFAULT, RECOMMENDED
 from tests.support.partitions.cluster import Cluster, clients_spec
 from volgraph import _unlinked, reloading
-from volgraph.graph import fail
+from volgraph.graph import Call, fail
 from volgraph.translators import Posix
 
 DATA = random.Random(1).randbytes(300_000)
@@ -223,3 +224,16 @@ def test_mirror_keeps_its_file_when_only_the_options_of_the_server_change(tmp_pa
         with volgraph.open_sync(spec) as vol, unlinked(vol, DATA) as file:
             server.reconfigure(bricks + server_spec(**{"lock-grace": "60"}))
             assert file.read() == DATA
+
+
+def test_copy_file_range_from_a_copy_asks_the_caller_to_read_and_write(local):
+    async def main():
+        async with volgraph.open(local, reloadable=True) as vol, vol.open("/out", "wb") as target:
+            await vol.write_bytes("/scratch", DATA)
+            async with vol.open("/scratch", "rb") as source:
+                await vol.unlink("/scratch")
+                await vol.reconfigure(local + LOCKS)
+                with pytest.raises(OSError, check=lambda error: error.errno == errno.EXDEV):
+                    await vol.graph.front.copy_file_range(Call(), source._fd, 0, target._fd, 0, len(DATA))
+
+    anyio.run(main)
