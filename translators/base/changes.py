@@ -36,14 +36,17 @@ from volgraph.graph import (
 from volgraph.graph.errors import ABSENT, normalize_errno
 from volgraph.graph.features import InlineFile
 from volgraph.graph.helpers import entries_of
-from volgraph.graph.xdata import IF_TARGET_KEY
-from volgraph.translators.common.missed_changes import is_from_mirror
+from volgraph.graph.logs import best_effort, get_logger
+from volgraph.graph.xdata import CHECK_ONLY_KEY, IF_TARGET_KEY, LOST_KEY, PRE_IMAGE_KEY
+from volgraph.translators.common.missed_changes import check_expected, expected_by, expecting, is_from_mirror
 from volgraph.translators.common.parking import PARKING_GFID
 from volgraph.translators.storage.strict_mode import BrickKind, kind_of
 from volgraph.vfs.file import KEEP_SIZE
 from volgraph.vfs.staging import is_staged
 
 from .paths import PathTracker
+
+log = get_logger()
 
 R = TypeVar("R")
 
@@ -96,6 +99,17 @@ class Change:
         path = self.source if self.fop == "rename" else self.path
         return path is not None and is_staged(host.fsencode(posixpath.basename(path)))
 
+    def call_for_move(self) -> Call:
+        """Return the call for a rename to a free name that takes the place of this unlink.
+
+        A pool above names the file that it means to remove. That rename, or this method, raises ESTALE for any other.
+        """
+        expected = expected_by(self.call)
+        if expected is None or self.old is None:
+            return self.call.with_xdata(None)
+        check_expected(expected, self.old.gfid)
+        return self.call.with_xdata({PRE_IMAGE_KEY: expecting(NULL_GFID, self.old.gfid), CHECK_ONLY_KEY: 1})
+
 
 Effect: TypeAlias = Callable[[int], tuple[int | None, bool]]
 """Maps the old size of an object to `Change.size` and `Change.overwrites`."""
@@ -144,6 +158,12 @@ class ChangeHook(PathTracker):
     def watches(self, fop: str, target: Loc | Fd) -> bool:
         """Return False to send this fop directly to the child, without the `stat` and without `around`."""
         return True
+
+    async def is_lost(self, gfid: Gfid) -> bool:
+        """Return whether a pool below has the entry of a file, and is certain that no disk has its data."""
+        with best_effort(log):
+            return LOST_KEY in (await self.child.getxattr(Call(), Loc(gfid), LOST_KEY)).values
+        return False
 
     async def count_bytes(self) -> int:
         """Walk the child, and return the total that `Change.growth` changes.

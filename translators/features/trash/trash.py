@@ -49,9 +49,7 @@ from volgraph.graph.helpers import copy_attributes
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.options import Converted, OptionType, boolean, duration, share, size, text, unless, words
 from volgraph.graph.sparse import SparseReader, write_sparse
-from volgraph.graph.xdata import CHECK_ONLY_KEY, LOST_KEY, PRE_IMAGE_KEY
 from volgraph.translators.base import Change, ChangeHook, Files
-from volgraph.translators.common.missed_changes import check_expected, expected_by, expecting
 
 from .expiry import EXPIRY_SECONDS, RESERVE_BYTES, Expiry, spare_bytes
 from .layout import (
@@ -521,14 +519,14 @@ class Trash(ChangeHook, Placed):
                 return await (self._copy if by_copy else self._link)(old, home, place)
             assert isinstance(target, Loc)
             source = Loc(old.gfid, target.parent, target.name)
-            reply = cast("R | None", await self._link_or_move(change.call, source, place))
+            reply = cast("R | None", await self._link_or_move(change, source, place))
             return old.gfid
 
         needed = min(old.blocks * 512, self.max_copy_size) if by_copy else 0
         try:
             batch, item, kept = await self._store(call, path, put, needed=needed, overwritten=change.fop != "unlink")
         except OSError as error:
-            if error.errno == errno.EIO and not is_outcome_unknown(error) and await self._is_lost(old):
+            if error.errno == errno.EIO and not is_outcome_unknown(error) and await self.is_lost(old.gfid):
                 raise _CannotKeep("no disk has its data") from error
             raise
         if reply is None:
@@ -552,12 +550,6 @@ class Trash(ChangeHook, Placed):
             record = attrs.evolve(self._new_record(RecordKind.COPY, old), gfid=kept)
             await self._add_record(call, f"{UNKNOWN_PATHS}/{old.gfid.text}", record)
         return reply
-
-    async def _is_lost(self, file: Iatt) -> bool:
-        """Return whether a pool has a file's entry, and is certain that no disk has its data."""
-        with best_effort(log):
-            return LOST_KEY in (await self.child.getxattr(ROOT, Loc(file.gfid), LOST_KEY)).values
-        return False
 
     async def _supersede(self, file: Gfid, copy: _Copy) -> None:
         """Note a new copy of a file, and remove the previous one unless that was the first of its interval."""
@@ -606,7 +598,7 @@ class Trash(ChangeHook, Placed):
             log.warning("%s: edits of %r on an offline replica will go to the trash: %s", self.name, item.name, error)
             return old.gfid
 
-    async def _link_or_move(self, call: Call, source: Loc, place: Loc) -> Removed | None:
+    async def _link_or_move(self, change: Change, source: Loc, place: Loc) -> Removed | None:
         """Give an object a name in the trash. Return the reply for its removal, or None if it still has the old name.
 
         On a mirror, a link and an unlink cost half of a rename between directories. But another client of a server
@@ -619,11 +611,7 @@ class Trash(ChangeHook, Placed):
             except OSError as error:
                 if is_outcome_unknown(error) or error.errno not in (*NO_HARD_LINK, *FULL):
                     raise
-        call, expected = call.with_xdata(None), expected_by(call)
-        if expected is not None:  # the move takes the place of an unlink that may remove only this file
-            check_expected(expected, source.gfid)
-            call = call.with_xdata({PRE_IMAGE_KEY: expecting(NULL_GFID, source.gfid), CHECK_ONLY_KEY: 1})
-        moved = await self.child.rename(call, source, place)
+        moved = await self.child.rename(change.call_for_move(), source, place)
         return Removed(moved.pre_old_parent, moved.post_old_parent)
 
     async def _link(self, old: Iatt, home: Gfid, place: Loc) -> Gfid:
