@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import ipaddress
-import os
 import re
 import socket
 import sys
@@ -18,7 +17,7 @@ from typing import Any, cast
 import anyio
 
 from ..errors import fail
-from ..host import IS_PYODIDE, IS_WINDOWS, strerror
+from ..host import IS_PYODIDE, IS_WINDOWS, read_into, strerror
 from ..runtime.futures import ReplyFuture, running_loop
 from ..runtime.markers import MarkerFiles
 from ..types import Buffer
@@ -351,7 +350,7 @@ class LoopConnection(asyncio.BufferedProtocol):
         if self._transport is None or self._transport.is_closing() or not self._transport.is_reading():
             return
         try:
-            count = os.readv(self._fd, [_arriving.view])
+            count = read_into(self._fd, _arriving.view)
         except BlockingIOError:
             return
         except OSError as error:  # a socket reports its error only once

@@ -29,7 +29,9 @@ DRAIN_SECONDS = 30.0
 class _Steps(Coroutine[Any, Any, None]):
     """The coroutine of an asyncio task, whose steps can also be taken while the event loop is blocked.
 
-    The task is woken as usual by the future that it last saw, and then catches up.
+    After such steps, the task still waits for a future that is done, while the coroutine waits for `_awaited`. The loop
+    wakes the task as usual, and `send` then hands it `_awaited` instead of taking a step. A cancellation in between is
+    thrown into the coroutine at the point that it has reached.
     """
 
     __slots__ = ("_awaited", "_context", "_work")

@@ -30,7 +30,7 @@ LAYERS = """
     volgraph/copy volgraph/trash.py
     volgraph/fuse
     volgraph/volume.py
-    volgraph/sharing volgraph/spec_checks.py
+    volgraph/sharing volgraph/spec_checks.py volgraph/_unlinked.py
     volgraph/reloading.py
     volgraph/opening.py
     volgraph/sync volgraph/daemon volgraph/conversion.py

@@ -645,17 +645,20 @@ async def _move(
         error = await explained(members, next(each.child for each in outcomes if not each.ok), new.parent, error)
         await _recover_move(members, source.gfid, intent, target is not None, error)
     elif target is not None and not target.is_dir:
-        renamed_on = [each.child for each in outcomes]
-        for data_child in children_with_name(target):
-            if data_child in renamed_on:
-                continue
+        removing = only_for(members, target.gfid, call=members.own_call(pre_image_request(call)))
+        for data_child in _left_with_name(target, outcomes):
             try:
-                removing = only_for(members, target.gfid, call=members.own_call(pre_image_request(call)))
                 held.append(await data_child.unlink(removing, new))
             except OSError:
                 return _reply(moved, source, held)  # the intent stays: the next client to see it removes the old file
     await remove_intent(members, source.gfid)
     return _reply(moved, source, held)
+
+
+def _left_with_name(target: Found, renames: Sequence[Outcome[Renamed]]) -> list[Translator]:
+    """Return the data children on which the rename has not replaced the target, because they took no part in it."""
+    renamed_on = [each.child for each in renames]
+    return [child for child in children_with_name(target) if child not in renamed_on]
 
 
 def _without_condition(call: Call) -> Call:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import errno
 import math
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import nullcontext
 
 from volgraph.graph import ROOT_GFID, Gfid, Loc, XattropKind, fail
@@ -251,11 +251,7 @@ class StrictHealer(HealService):
             await self._drain_indices(run)
         if run.is_requested:
             await self._heal_scope(run, [gfid for gfid, item in run.left.items() if item.code is HealCode.BLOCKED])
-        for replica in sorted(members.suspects & members.online):
-            if not await self.unhealed(await unverified(afr, replica)):  # what remains has been removed
-                await flag_unverified(afr, replica)
-                afr.suspects.rebuilt.update(filter(has_stayed, [replica]))
-        await trust_rebuilt(afr)
+        await self._trust_suspects(has_stayed)
         if any(map(run.has_completed, markers)):
             await run.heal_all(await self.candidates(True) - run.compared)  # no index has to list an absent copy
             for replica, marker in markers.items():
@@ -268,6 +264,15 @@ class StrictHealer(HealService):
             is_scrubbed = run.verify and run.has_checked_all and all(map(has_stayed, range(len(members))))
             await self._record_end(run, is_scrubbed)
             await prune_conflict_copies(afr)
+
+    async def _trust_suspects(self, has_stayed: Callable[[int], bool]) -> None:
+        """Trust the suspect bricks whose unverified copies have all been healed."""
+        afr, members = self.afr, self.afr.replicas.members
+        for replica in sorted(members.suspects & members.online):
+            if not await self.unhealed(await unverified(afr, replica)):  # what remains has been removed
+                await flag_unverified(afr, replica)
+                afr.suspects.rebuilt.update(filter(has_stayed, [replica]))
+        await trust_rebuilt(afr)
 
     async def _drain_indices(self, run: HealRun) -> None:
         """Heal what the indices list, and destroy what is parked."""
