@@ -74,7 +74,7 @@ def release_eager_locks(loop: AbstractEventLoop) -> None:
 
 
 def _advance(tasks: Iterable[Tasks], clients: Collection[Remote]) -> bool:
-    """Stand in for one iteration of the event loop. Return False if another would achieve nothing."""
+    """Do the work of one iteration of the event loop. Return False if another would achieve nothing."""
     for client in clients:
         client._receive_now()
     if sum(each._step_now() for each in tasks):

@@ -371,7 +371,8 @@ class FileLockAcquisition(LockAcquisition):
 
     async def _undo_late_withdrawal(self, child: int, withdrawal: Answers[Any]) -> None:
         """Handle a withdrawal that has found no request, and so has unlocked the range before it restored `kept`."""
-        if not all(each.ok for each in await wait_for_unlocks(self.afr, withdrawal)):
+        is_unknown = child in self.afr.fencing.fenced
+        if is_unknown or not all(each.ok for each in await wait_for_unlocks(self.afr, withdrawal)):
             self.waiter.on_dropped(child)
         if self.outcomes[child].ok:
             await self._release([child])
