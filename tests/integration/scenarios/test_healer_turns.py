@@ -111,7 +111,6 @@ def test_backlog_of_an_offline_replica_does_not_hide_a_stale_one(rules):
 
 
 @pytest.mark.parametrize("fault", ["exits", "falls silent", "loses the sink"])
-@pytest.mark.expires_leases
 def test_another_healer_takes_over(rules, fault):
     async def main():
         async with site(rules) as cluster:

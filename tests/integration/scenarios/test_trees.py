@@ -88,6 +88,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
 @pytest.mark.anyio
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
 @pytest.mark.parametrize("fault", ["kill", nightly("freeze")])
+@pytest.mark.expires_leases
 async def test_standby_takes_over_in_mid_write(site: Site, fault: str) -> None:
     timeout = 4 if fault == "freeze" else 42  # the leaves keep the locks of a frozen server for this long
     first, second, west = site.inner("first", timeout), site.inner("second", timeout), site.leaf("west")

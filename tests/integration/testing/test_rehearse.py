@@ -55,7 +55,6 @@ def guarantees():
 
 @pytest.mark.parametrize("layout", [on_disks, soak(on_servers)])
 @pytest.mark.parametrize("row", guarantees(), ids=lambda row: " ".join(row[:2]))
-@pytest.mark.expires_leases
 def test_verdicts_match_the_table_of_quorums(row, layout):
     count, options, stale, lost, split_brain, offline = row
     mirror = int(count), *([] if options.startswith("default") else re.findall("`(.*?)`", options))
@@ -94,7 +93,6 @@ def test_predicted_stall_is_within_20_percent_of_real_servers(tmp_path):
     assert predicted == pytest.approx(real, rel=0.2)
 
 
-@pytest.mark.expires_leases
 def test_strict_reads_do_not_protect_two_partitioned_replicas():
     findings = rehearse(on_servers(2, "strict-reads on"), "partition").rows["partition"].findings
 

@@ -212,7 +212,6 @@ async def test_clients_exclude_each_other(flat):
 
 @other_client_slow
 @pytest.mark.parametrize(("fault", "least", "most"), [("cut", 0, 1), ("freeze", 90, 100)])
-@pytest.mark.expires_leases
 async def test_dead_or_suspended_client_loses_its_fcntl_lock(flat, fault, least, most):
     async with tree_of(NESTED) as tree:
         x, y = await tree.client("x", children=links(NESTED, ping_timeout=0)), await tree.client("y", flat=flat)
@@ -231,7 +230,6 @@ async def test_dead_or_suspended_client_loses_its_fcntl_lock(flat, fault, least,
 
 
 @other_client_slow
-@pytest.mark.expires_leases
 async def test_suspended_client_loses_its_inode_lock_and_its_neighbour_keeps_its_session(flat):
     async with tree_of() as tree:
         await tree.client("x", children=links(FIVE, ping_timeout=0))

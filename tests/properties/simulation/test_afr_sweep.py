@@ -239,7 +239,6 @@ def test_batch_heal_tolerates_two_random_faults(operation: Operation, verify: Ve
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.id)
-@pytest.mark.expires_leases
 def test_planted_replication_bug_is_detected(mutant: Mutant) -> None:
     found = run_mutant(mutant)
     print(found)

@@ -413,7 +413,6 @@ def test_fuzzed_faults_of_a_minority_lose_no_lock_and_no_update(names, seed):
     assert fuzz.counts["upgrades"]
 
 
-@pytest.mark.expires_leases
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("names", ["abc", "abcde"])
 def test_fuzzed_faults_of_a_majority_never_leave_two_holders(names, seed):
@@ -441,7 +440,6 @@ async def keeps_replicas(self, child):
     await self._take([child], wait=True)
 
 
-@pytest.mark.expires_leases
 @pytest.mark.parametrize(
     ("owner", "name", "planted"),
     [
@@ -455,7 +453,6 @@ def test_fuzzer_detects_planted_bug(owner, name, planted):
         assert any(fuzzed(seed).losses for seed in range(7, 47))
 
 
-@pytest.mark.expires_leases
 def test_fuzzer_detects_two_holders():
     with mock.patch.object(ApplicationLocks, "_lost", return_value=None):
         assert any(fuzzed(seed, overlap=True).unsafe for seed in range(40))

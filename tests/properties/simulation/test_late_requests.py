@@ -147,7 +147,6 @@ def test_request_in_a_client_does_not_use_the_next_connection(mirror, wrappers):
 
 @both_mirrors
 @pytest.mark.parametrize("fault", ["restart", "reset", "silence"])
-@pytest.mark.expires_leases
 def test_request_in_a_server_does_not_outlive_its_lock(mirror, fault):
     async def main():
         async def inject():

@@ -21,7 +21,6 @@ def test_steps_that_name_no_file_are_detected(monkeypatch):
     assert any(search("servers", "put", "lossy", [seed])[0] for seed in range(100))
 
 
-@pytest.mark.expires_leases
 @pytest.mark.parametrize("seeds", [range(1), soak(range(1, 20))], ids=str)
 @pytest.mark.parametrize("workload", ["append", nightly("rename"), soak("unlink")])
 @pytest.mark.parametrize("fault", nightly_except(FAULTS, ci=["rolling", "blackout"]))

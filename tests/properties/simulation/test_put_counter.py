@@ -5,8 +5,6 @@ import pytest
 from tests.proofs.put_counter import prove
 from volgraph import Volume, testing
 
-pytestmark = pytest.mark.expires_leases
-
 
 @pytest.mark.parametrize(
     ("stack", "faults_min"),

@@ -9,7 +9,7 @@ from tests.support.simulation.silence import briefly
 from volgraph.graph import children_first
 from volgraph.translators import Afr, Client, Memory, Server, Shard, Trash, Unify
 
-pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time, pytest.mark.expires_leases]
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 SECONDS_MAX = 5
 

@@ -147,7 +147,6 @@ async def test_returning_replica_replaces_silent_one():
         assert cluster.bricks["b"].image()["/f"].content == b"12"
 
 
-@pytest.mark.expires_leases
 async def test_move_waits_if_its_directories_have_no_common_majority():
     async with servers() as cluster:
         x, y, z = [await cluster.client(host) for host in "xyz"]
@@ -162,7 +161,6 @@ async def test_move_waits_if_its_directories_have_no_common_majority():
         assert (await x.listdir("/d"), await y.read_bytes("/e/f")) == ([], b"text")
 
 
-@pytest.mark.expires_leases
 async def test_client_that_needs_kept_lock_does_not_block_its_owner():
     async with servers() as cluster:
         x, y = await cluster.client("x"), await cluster.client("y")
