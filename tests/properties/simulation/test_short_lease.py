@@ -129,3 +129,16 @@ async def test_client_that_loses_its_lease_between_calls_sees_no_error(seconds, 
             await anyio.sleep(seconds + 1)
             await CALLS[call](x, file)
         await file.fsync()
+
+
+@pytest.mark.parametrize("call", CALLS)
+@pytest.mark.parametrize(("quorum_wait", "pause"), [(60, 0), (0, 0.1)])
+async def test_client_behind_silent_links_sees_no_error_once_it_reconnects(quorum_wait, pause, call):
+    async with locking_clients("xy", quorum_wait=quorum_wait) as (cluster, (x, y)), x.open(PATH, "r+b") as file:
+        await file.pwrite(b"x", 0)
+        for server in "abc":
+            cluster.network.partition("x", server)
+        await y.write_bytes(PATH, b"y")
+        cluster.network.mend()
+        await anyio.sleep(pause)
+        await CALLS[call](x, file)
