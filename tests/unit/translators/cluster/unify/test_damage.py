@@ -23,7 +23,7 @@ from tests.support.cluster.unify_bench import (
 from tests.support.put_scenes import ACL
 from tests.support.storage.memory_stores import write_back
 from volgraph import Volume
-from volgraph.graph import ROOT_GFID, ROOT_LOC, Gfid, Loc, Translator, fail
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Gfid, Loc, NewAttributes, Translator, fail, host
 from volgraph.graph.status import Code
 from volgraph.translators import Memory, Trash, Unify
 from volgraph.translators.storage.memory import MemoryStore
@@ -132,6 +132,9 @@ async def half_unlinked() -> Disks:
     """Return disks on which the namespace has `TARGET`, with an ACL, and no child does."""
     disks = await synced_pool()
     async with unified(disks=disks) as bench:
+        owner = NewAttributes(uid=host.geteuid(), gid=host.getegid())  # a `Volume` acts as the process's user
+        for gfid in ROOT_GFID, (await bench.find("d")).gfid, (await bench.find(TARGET)).gfid:
+            await bench.graph.top.setattr(Call(), Loc(gfid), owner)
         await Volume(bench.graph).setxattr(TARGET, ACCESS, ACL)
     async with unified(disks=disks) as bench:
         await bench.find(TARGET)
