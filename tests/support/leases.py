@@ -5,6 +5,7 @@ expected, and not recorded, on a simulated network that has frozen a host or sil
 """
 
 import os
+from functools import wraps
 from weakref import WeakSet
 
 from volgraph.graph.runtime.seams import Clock, _runs_in_real_time
@@ -21,9 +22,10 @@ def record_expiries():
     """Make the servers of this process append a line for each lease that they end."""
     expire, partition, silenced = Session.expire, SimNetwork.partition, WeakSet()
 
-    def partitioned(network, *hosts):
-        silenced.add(network)
-        partition(network, *hosts)
+    @wraps(partition)
+    def partitioned(self, one, other):
+        silenced.add(self)
+        partition(self, one, other)
 
     def was_silenced(host):
         return isinstance(host, SimHost) and (host._network in silenced or bool(host._network._frozen_until))
