@@ -36,6 +36,11 @@ class FailedSyncs:
         self._rewriting.discard(gfid)
         self.files.discard(gfid)
 
+    def confirm_all(self) -> None:
+        """Conclude a successful sync of every object. Raise EIO if some file may still not be on the disk."""
+        if self.files:
+            raise OSError(errno.EIO, "an earlier sync failed, and no heal has rewritten all files since")
+
     def confirm(self, call: Call, gfid: Gfid) -> None:
         """Conclude a mirror's successful sync. Raise an error if it proves nothing, because an earlier one has failed.
 

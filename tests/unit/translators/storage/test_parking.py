@@ -3,6 +3,7 @@
 import errno
 import os
 from collections.abc import AsyncIterator
+from contextlib import nullcontext
 from pathlib import Path
 
 import anyio
@@ -39,11 +40,19 @@ from volgraph.graph import (
     NewAttributes,
     State,
     Translator,
+    XattropKind,
     host,
 )
 from volgraph.graph.xdata import STRICT_KEY
 from volgraph.translators import Memory, Posix
-from volgraph.translators.common.parking import PARKING_GFID, RECORD_KEY, UNVERIFIED_INDEX_GFID, CopyState, parked_name
+from volgraph.translators.common.parking import (
+    PARKING_GFID,
+    RECORD_KEY,
+    UNVERIFIED_INDEX_GFID,
+    CopyState,
+    Request,
+    parked_name,
+)
 
 pytestmark = pytest.mark.anyio
 
@@ -258,3 +267,28 @@ async def test_copy_of_brick_keeps_parked_objects(tmp_path: Path, metadata: str)
     async with Graph(brick := Posix("brick", directory=tmp_path / "new")):
         assert [entry.gfid for entry in await entries(brick) + await entries(brick, A)] == [A, C, B]
         assert [await record(brick, gfid) for gfid in (A, B, C)] == [b"born"] * 3
+
+
+async def test_sync_all_is_internal_and_needs_a_reliable_syncfs(brick: Translator) -> None:
+    await make(brick, "file", A, at(b"a"))
+    with fails(errno.EPERM):
+        await brick.xattrop(Call().with_xdata(Request.SYNC_ALL.xdata), Loc(A), XattropKind.GET_AND_SET, {})
+    is_refused = isinstance(brick, Posix) and brick.io_mode == "worker"
+    with fails(errno.EOPNOTSUPP) if is_refused else nullcontext():
+        await stamp(brick, A, Request.SYNC_ALL)
+    assert await record(brick, A) == (b"born" if is_refused else b"stamped")
+
+
+async def test_sync_all_makes_other_objects_durable_unless_a_sync_has_failed() -> None:
+    async with Graph(brick := Memory("brick")):
+        await make(brick, "file", A, at(b"a"))
+        await make(brick, "file", B, at(b"b"))
+        await stamp(brick, B, Request.PLAIN)
+        brick.store.failed_syncs.add(B)
+        with fails(errno.EIO):
+            await stamp(brick, A, Request.SYNC_ALL)
+        brick.store.failed_syncs.discard(B)
+        await stamp(brick, A, Request.SYNC_ALL)
+        brick.crash("synced")
+    async with Graph(brick := Memory("brick", store=brick.store)):
+        assert (await record(brick, A), await record(brick, B)) == (b"born", b"stamped")
