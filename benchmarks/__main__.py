@@ -39,7 +39,8 @@ from benchmarks import (
     unify,
 )
 from benchmarks.deployed.maintenance import MAINTENANCE, maintenance
-from benchmarks.deployed.turns import DEPLOYED, deployed
+from benchmarks.deployed.recovery import RECOVERY, recovery
+from benchmarks.deployed.turns import DEPLOYED, checkout_directory, deployed
 from benchmarks.measure import FULL, QUICK, Scale
 from benchmarks.tables import Table, as_json, as_text
 
@@ -71,8 +72,9 @@ SIMULATED: dict[str, Callable[[Scale], Table]] = {
     "mount messages": mount_messages.mount_messages,
 }
 """These run their own event loops, mostly simulated ones."""
-WITH_BASELINE = {DEPLOYED: deployed, MAINTENANCE: maintenance}
-TABLES = [*WITH_BASELINE, *LOCAL, *SIMULATED]
+WITH_BASELINE = {DEPLOYED: deployed, MAINTENANCE: maintenance, RECOVERY: recovery}
+TABLES = [DEPLOYED, MAINTENANCE, *LOCAL, *SIMULATED, RECOVERY]
+"""The last takes longer than all others together."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -87,14 +89,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
     for table in _tables(scale, options.only or TABLES, options.loop, options.baseline):
         tables.append(table)
         print(as_text(table), flush=True)
+        if options.json is not None:  # after each table, so that an interrupted run keeps them
+            options.json.write_text(json.dumps(as_json(tables), indent=1) + "\n")
     for skipped in dict.fromkeys(f"{each.name}: {row.not_run}" for each in tables for row in each.rows if row.not_run):
         print(f"NOT RUN in {skipped}")
     missed = [f"{table.name}: {row.name}" for table in tables for row in table.rows if row.met is False]
     for name in missed:
         print(f"MISSED in {name}")
     print(f"{time.monotonic() - began:.0f} s")
-    if options.json is not None:
-        options.json.write_text(json.dumps(as_json(tables), indent=1) + "\n")
     return 1 if missed and not options.quick else 0
 
 
@@ -116,19 +118,12 @@ def _options(arguments: Sequence[str] | None) -> argparse.Namespace:
     about = "the event loop; by default the one that the commands, fsspec and open_sync use"
     parser.add_argument("--loop", choices=loops, default=loops[0], help=about)
     parser.add_argument("--json", type=Path, metavar="FILE", help="write every turn of every row to FILE too")
-    about = f"also time the volgraph of this checkout, in the tables '{DEPLOYED}' and '{MAINTENANCE}'"
-    parser.add_argument("--baseline", type=_checkout, metavar="DIR", help=about)
+    about = f"also time the volgraph of this checkout, in the tables {', '.join(WITH_BASELINE)}"
+    parser.add_argument("--baseline", type=checkout_directory, metavar="DIR", help=about)
     options = parser.parse_args(arguments)
     if options.baseline and WITH_BASELINE.keys().isdisjoint(options.only or TABLES):
-        parser.error(f"--baseline needs the table '{DEPLOYED}' or '{MAINTENANCE}'")
+        parser.error(f"--baseline needs one of the tables {', '.join(WITH_BASELINE)}")
     return options
-
-
-def _checkout(path: str) -> Path:
-    """Refuse any other directory, with which Python would silently import the installed volgraph."""
-    if not Path(path, "volgraph/__init__.py").is_file():
-        raise argparse.ArgumentTypeError(f"{path} is not a checkout of volgraph")
-    return Path(path).resolve()
 
 
 if __name__ == "__main__":

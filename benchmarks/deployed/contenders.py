@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import resource
 import shlex
 import shutil
 import subprocess
@@ -12,7 +13,7 @@ import sys
 import time
 from abc import ABC, abstractmethod
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -26,6 +27,7 @@ from tests.support.gluster.glusterd import running_cluster
 from tests.support.gluster.mounts import abort
 from tests.support.gluster.real_gluster import STOP_SECONDS, Gluster, free_port
 from tests.support.paths import ROOT
+from tests.support.waiting import HANG_SECONDS
 
 INSTALLED, MOUNT_POINT = "/etc/volgraph/data", "/mnt/data"
 """The paths in the generated units."""
@@ -84,6 +86,11 @@ class Contender(ABC):
         pids = self._pids.union(keeper.pid for keeper in self._keepers if with_keepers)
         return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)  # the id from clock_getcpuclockid(3)
 
+    def total_cpu_seconds(self) -> float:
+        """Include the keepers, and every child process that has exited."""
+        exited = resource.getrusage(resource.RUSAGE_CHILDREN)
+        return self.cpu_seconds(with_keepers=True) + exited.ru_utime + exited.ru_stime
+
     def _spawn(self, *arguments: str | Path) -> Process:
         """Start Python in its own session, like GlusterFS's daemons. Linux shares the CPU by session."""
         with open(self.workdir / "log", "a") as log:
@@ -120,25 +127,28 @@ class Deployment(Contender):
     """The unchanged specs and certificates of a checkout's `init --deploy`, run by the commands of its units."""
 
     library = "volgraph"
+    program: tuple[str, ...] = ("-m", "volgraph")
+    """Python's arguments for the command `volgraph`."""
 
-    def __init__(self, stack: ExitStack, checkout: Path, parent: str = IN_MEMORY) -> None:
+    def __init__(self, stack: ExitStack, checkout: Path, parent: str = IN_MEMORY, keepers: bool = True) -> None:
         super().__init__(stack, checkout, parent)
         bricks = {host: self.workdir / name for host, name in zip(SERVERS, "abc", strict=True)}
         members = [f"{host}:{free_port()}:{brick}" for host, brick in bricks.items()]
         self.volgraph("init", "--deploy", "cluster", "data.vol", *members)
         self.spec = self.workdir / "cluster/client/data.vol"
         homes = [self.workdir / "cluster/servers" / host for host in SERVERS]
-        self.bricks, self._last_home = [*bricks.values()], homes[-1]
+        self.bricks, self._homes = [*bricks.values()], homes
         for home, brick in zip(homes, self.bricks, strict=True):
             self._format(home, brick)
-        self._servers = [self._start_unit(home, "serve") for home in homes]
-        self._pids |= {server.pid for server in self._servers}
-        self._keepers = [self._start_unit(home, "keep") for home in homes]
+        self._servers: list[Process] = []
+        self.start_servers()
+        self._keepers = self._start_units(homes, "keep") if keepers else []
 
     def mount(self) -> None:
         self.mount_point.mkdir()
         self._stack.callback(abort, self.mount_point)
-        self._pids.add(self._start_unit(self.spec.parent, "mount").pid)
+        (mount,) = self._start_units([self.spec.parent], "mount")
+        self._pids.add(mount.pid)
 
     def kill_server(self) -> None:
         self.kill(self._servers.pop())
@@ -147,16 +157,27 @@ class Deployment(Contender):
     @contextmanager
     def stopped_server(self) -> Iterator[None]:
         """Shut the last server down, and start it again after the block."""
-        self._pids.remove(self._servers[-1].pid)
-        _stop(self._servers.pop())
+        self.stop_server()
         yield
-        self._servers.append(self._start_unit(self._last_home, "serve"))
-        self._pids.add(self._servers[-1].pid)
+        self.start_servers()
+
+    def stop_server(self) -> None:
+        """Shut down the last of the running servers."""
+        server = self._servers.pop()
+        self._pids.remove(server.pid)
+        server.terminate()
+        if server.wait(HANG_SECONDS):
+            raise self._failure(server)
+
+    def start_servers(self) -> None:
+        """Start the servers that are not running."""
+        self._servers += self._start_units(self._homes[len(self._servers) :], "serve")
+        self._pids |= {server.pid for server in self._servers}
 
     def erase_brick(self) -> None:
         """Give the stopped server a new disk."""
         shutil.rmtree(self.bricks[-1])
-        self._format(self._last_home, self.bricks[-1])
+        self._format(self._homes[-1], self.bricks[-1])
 
     def accept(self) -> None:
         self.volgraph("accept", "--wait", "60", self.spec, self.bricks[-1].name)
@@ -169,17 +190,25 @@ class Deployment(Contender):
         self.volgraph("stat", "--top", brick.name, f"{home}/formatting.vol:/")
 
     def volgraph(self, *arguments: str | Path) -> None:
-        process = self._spawn("-m", "volgraph", *arguments)
-        output, _ = process.communicate()
+        process = self._spawn(*self.program, *arguments)
+        output = self._wait_for_output(process)
         if process.returncode:
             raise RuntimeError(f"{self._failure(process)}{output}")
 
-    def _start_unit(self, home: Path, kind: str) -> Process:
+    def _wait_for_output(self, process: Process) -> str:
+        return process.communicate()[0]
+
+    def _start_units(self, homes: Sequence[Path], kind: str) -> list[Process]:
+        processes = [self._spawn_unit(home, kind) for home in homes]
+        for process in processes:
+            self.read_line(process)
+        return processes
+
+    def _spawn_unit(self, home: Path, kind: str) -> Process:
         (unit,) = home.glob(f"volgraph-data-{kind}*.service")
         (command,) = re.findall(r"^ExecStart=\S+ (.*)", unit.read_text(), re.MULTILINE)
         command = command.replace(INSTALLED, str(home)).replace(MOUNT_POINT, str(self.mount_point))
-        self.read_line(process := self._spawn("-m", "volgraph", *shlex.split(command)))
-        return process
+        return self._spawn(*self.program, *shlex.split(command))
 
 
 class GlusterVolume(Contender):

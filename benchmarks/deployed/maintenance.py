@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import resource
 import shutil
 import time
 from collections.abc import Callable, Iterator
@@ -44,9 +43,9 @@ class Size(NamedTuple):
 class Writer:
     """A process of `writer.py`."""
 
-    def __init__(self, site: Deployment, path: str) -> None:
+    def __init__(self, site: Deployment, path: str, *flags: str) -> None:
         self._site = site
-        self.process = site.start_client(writer.__file__, site.spec, path)
+        self.process = site.start_client(writer.__file__, site.spec, path, *flags)
         site.read_line(self.process)
 
     def toggle(self) -> str:
@@ -56,16 +55,12 @@ class Writer:
     def during(self, event: Callable[[], object]) -> tuple[Series, Series]:
         """Return the times of the calls, and those of the event, with the CPU time of all processes."""
         self.toggle()
-        wall, cpu = time.perf_counter(), self._cpu_seconds()
+        wall, cpu = time.perf_counter(), self._site.total_cpu_seconds()
         event()
-        calls, cost = Series(), Series([time.perf_counter() - wall], [self._cpu_seconds() - cpu])
+        calls, cost = Series(), Series([time.perf_counter() - wall], [self._site.total_cpu_seconds() - cpu])
         for sample in json.loads(self.toggle()):
             calls.add(*sample)
         return calls, cost
-
-    def _cpu_seconds(self) -> float:
-        exited = resource.getrusage(resource.RUSAGE_CHILDREN)
-        return self._site.cpu_seconds(with_keepers=True) + exited.ru_utime + exited.ru_stime
 
 
 def _longest(calls: Series) -> Series:

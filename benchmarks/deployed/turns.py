@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import shutil
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -149,6 +150,13 @@ def _rows(ours: Contender, peer: Contender | Missing, size: Size) -> Iterator[Ro
     for step in _reads(size):
         offline, online = ours.results[OFFLINE + step.name], ours.results[step.name]
         yield Row(f"cost of the outage: {step.name}", offline, "all online", online)
+
+
+def checkout_directory(path: str) -> Path:
+    """Refuse any other directory, with which Python would silently import the installed volgraph."""
+    if not Path(path, "volgraph/__init__.py").is_file():
+        raise argparse.ArgumentTypeError(f"{path} is not a checkout of volgraph")
+    return Path(path).resolve()
 
 
 def skip_reason(missing: Missing) -> str:

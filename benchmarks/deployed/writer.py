@@ -1,7 +1,8 @@
-"""A paced application: `writer.py SPEC PATH`. It writes 4 KiB at random offsets of a file, or creates in a directory.
+"""A paced application: `writer.py SPEC PATH [--put]`.
 
-A line of input starts it, and the next stops it. It then prints the wall and CPU seconds of each call. It also runs
-with the volgraph of another checkout, so it uses only the public API.
+It writes 4 KiB at random offsets of a file, or creates files of that size in a directory, optionally with `put`. A line
+of input starts it, and the next stops it. It then prints the wall and CPU seconds of each call. It also runs with the
+volgraph of another checkout, so it uses only the public API.
 """
 
 from __future__ import annotations
@@ -17,10 +18,11 @@ from concurrent.futures import ThreadPoolExecutor, wait
 import volgraph
 
 PAUSE_SECONDS = 0.1
+PUT_PAUSE_SECONDS = 0.25
 BYTES = 4096
 
 
-def serve(call: Callable[[], object]) -> None:
+def serve(call: Callable[[], object], pause: float = PAUSE_SECONDS) -> None:
     def timed() -> tuple[float, float]:
         wall, cpu = time.perf_counter(), time.process_time()
         call()
@@ -31,14 +33,16 @@ def serve(call: Callable[[], object]) -> None:
     while sys.stdin.readline():
         samples, stop = [timed()], reader.submit(sys.stdin.readline)
         print("started", flush=True)
-        while not wait([stop], PAUSE_SECONDS).done:
+        while not wait([stop], pause).done:
             samples.append(timed())
         print(json.dumps(samples), flush=True)
 
 
-def main(spec: str, path: str) -> None:
+def main(spec: str, path: str, *flags: str) -> None:
     with volgraph.open_sync(spec) as volume:
-        if volume.isdir(path):
+        if "--put" in flags:
+            serve(lambda: volume.put(f"{path}/new-{time.time_ns()}", os.urandom(BYTES)), PUT_PAUSE_SECONDS)
+        elif volume.isdir(path):
             serve(lambda: volume.write_bytes(f"{path}/{time.time_ns()}", os.urandom(BYTES)))
         else:
             offsets = range(0, volume.stat(path).st_size, BYTES)
