@@ -292,7 +292,9 @@ class Exchange(Translator):
         return reply
 
     def features(self, inherited: Features) -> Features:
-        kept = inherited.only("checked_lookup", "watches") if self._no_calls is None else inherited.only()
+        kept = (
+            inherited.only("checked_lookup", "watches", "name_watches") if self._no_calls is None else inherited.only()
+        )
         return kept._replace(resolve=self._resolve)
 
     def _resolve(self, call: Call, queries: Sequence[PathQuery], cached: bool) -> Awaitable[Resolved]:

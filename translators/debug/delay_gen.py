@@ -52,7 +52,7 @@ class DelayGen(Translator):
         self._rates = rates(self.enable, self.delay_percentage)
 
     def features(self, inherited: Features) -> Features:
-        return inherited.only("watches")
+        return inherited.only("watches", "name_watches")
 
     def relay(
         self, fop: Callable[Concatenate[Any, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs

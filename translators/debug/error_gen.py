@@ -90,7 +90,7 @@ class ErrorGen(Translator):
         return ()
 
     def features(self, inherited: Features) -> Features:
-        return inherited.only("watches")
+        return inherited.only("watches", "name_watches")
 
     def relay(
         self, fop: Callable[Concatenate[Any, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs

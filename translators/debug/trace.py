@@ -74,7 +74,7 @@ class Trace(Translator):
         self._written = frozenset(self.include_ops or FOPS) - frozenset(self.exclude_ops)
 
     def features(self, inherited: Features) -> Features:
-        return inherited.only("watches")
+        return inherited.only("watches", "name_watches")
 
     def relay(
         self, fop: Callable[Concatenate[Any, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs

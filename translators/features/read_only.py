@@ -51,7 +51,7 @@ class ReadOnly(Translator):
         return answer
 
     def features(self, inherited: Features) -> Features:
-        return inherited.only("resolve", "watches")
+        return inherited.only("resolve", "watches", "name_watches")
 
     def open(self, call: Call, loc: Loc, flags: int, fd: Fd) -> Awaitable[Acknowledged]:
         if self.read_only and flags & CHANGING_FLAGS:

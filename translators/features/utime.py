@@ -34,7 +34,7 @@ class Utime(Translator):
     noatime: bool = option(boolean, default=True, help="off: reading a file updates its access time")
 
     def features(self, inherited: Features) -> Features:
-        return inherited.only("resolve", "batched_resolve", "checked_lookup", "noop_flush", "watches")
+        return inherited.only("resolve", "batched_resolve", "checked_lookup", "noop_flush", "watches", "name_watches")
 
     def wrap_fops(self, fops: FopTable) -> FopTable:
         """Intercept `opendir` and `readv` only if they update the atime."""

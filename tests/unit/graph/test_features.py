@@ -68,6 +68,7 @@ def test_cluster_inherits_no_features():
                 "compound",
                 "presumed_absence",
                 "plain_reads",
+                "name_watches",
             },
         ),
         ("writev", {"inline_contents", "compound", "watches"}),
@@ -114,7 +115,7 @@ class OptedIn(Counting):
 
 
 def test_subclass_overriding_fop_does_not_inherit_opt_in():
-    assert offered(OptedIn("node", [Leaf("leaf")])) == MASKED_BY.keys() - {"plain_reads"}
+    assert offered(OptedIn("node", [Leaf("leaf")])) == MASKED_BY.keys() - {"plain_reads", "name_watches"}
     assert "resolve" not in offered(overriding(OptedIn, "lookup")("node", [Leaf("leaf")]))
 
 

@@ -239,7 +239,7 @@ class FaultInjector(Translator):
             self.rise(ChildDown(self, self.down_reason))
 
     def features(self, inherited: Features) -> Features:
-        return inherited.only("watches")
+        return inherited.only("watches", "name_watches")
 
     def relay(
         self, fop: Callable[Concatenate[Any, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
