@@ -53,6 +53,7 @@ nav:
       - guide/mount.md
       - guide/containers.md
       - guide/disks.md
+      - guide/capacity.md
       - guide/conflicts.md
       - guide/trash.md
       - guide/offsite.md

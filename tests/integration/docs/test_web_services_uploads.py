@@ -24,12 +24,13 @@ from django.conf import settings
 from django.core.wsgi import get_wsgi_application
 from django.http import HttpResponse
 from django.urls import path
-from views import store, vol
+from views import DIRECTORIES, store, vol
 
 def document(request, number):
     if request.method == "PUT":
         return store(request, number)
-    return HttpResponse(vol.read_bytes(f"/{number}")) if vol.exists(f"/{number}") else HttpResponse(status=404)
+    stored = f"/{number % DIRECTORIES}/{number}"
+    return HttpResponse(vol.read_bytes(stored)) if vol.exists(stored) else HttpResponse(status=404)
 
 settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"])
 urlpatterns, app = [path("<int:number>", document)], get_wsgi_application()
