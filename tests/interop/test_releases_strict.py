@@ -23,7 +23,7 @@ from tests.support.releases.checkouts import COMMITS, CURRENT
 from tests.support.waiting import until
 from volgraph.graph import State
 from volgraph.graph.errors import is_outcome_unknown
-from volgraph.translators.cluster.afr.strict import copying, slices
+from volgraph.translators.cluster.afr.strict import block_slices, copying, slices
 from volgraph.translators.cluster.afr.strict.changes import Change
 from volgraph.translators.common.parking import RECEIPT_KEY
 
@@ -302,7 +302,7 @@ with volgraph.open_sync(sys.argv[1]) as vol:
 @pytest.fixture
 def between_slices(monkeypatch):
     """Make every slice short. Return a list of functions, of which each pause removes and calls the first."""
-    actions, pause = [], slices.SlicedHeal._between_slices
+    actions, pause = [], block_slices.BlockSlices.between_slices
 
     async def act_and_pause(heal, *args):
         if actions:
@@ -311,8 +311,8 @@ def between_slices(monkeypatch):
 
     monkeypatch.setattr(copying, "BLOCK_BYTES", BLOCK)
     monkeypatch.setattr(slices, "SLICE_SECONDS", 0)
-    monkeypatch.setattr(slices, "IDLE_SLICE_SECONDS", 0)
-    monkeypatch.setattr(slices.SlicedHeal, "_between_slices", act_and_pause)
+    monkeypatch.setattr(block_slices, "IDLE_SLICE_SECONDS", 0)
+    monkeypatch.setattr(block_slices.BlockSlices, "between_slices", act_and_pause)
     return actions
 
 

@@ -12,7 +12,7 @@ from tests.support.mirrors import mirror_volfile, recommended_lines
 from volgraph.cli.heal_output import progress_line
 from volgraph.graph.healing import HealProgress
 from volgraph.translators.cluster.afr.mirror.heal.throttle import Throttle
-from volgraph.translators.cluster.afr.strict import copying, slices
+from volgraph.translators.cluster.afr.strict import block_slices, copying
 from volgraph.translators.cluster.afr.strict.heal_run import HealRun
 
 
@@ -56,8 +56,8 @@ def test_progress_of_a_fill_shows_counts_without_a_total():
 @pytest.mark.anyio
 @pytest.mark.virtual_time
 async def test_waiting_heal_shows_what_another_healer_has_copied(monkeypatch):
-    monkeypatch.setattr(slices, "SYNC_BLOCKS", 2)
-    monkeypatch.setattr(slices, "SLICE_BLOCKS_MIN", 1)
+    monkeypatch.setattr(block_slices, "SYNC_BLOCKS", 2)
+    monkeypatch.setattr(block_slices, "SLICE_BLOCKS_MIN", 1)
     monkeypatch.setattr(Throttle, "is_limited", False)  # the first healer is slow, but keeps its turn
     stores = new_stores()
     async with strict_volume(stores) as s:

@@ -10,7 +10,7 @@ import volgraph
 from tests.support.scenarios.serving import client, served_mirror
 from tests.support.waiting import POLL_SECONDS, until
 from volgraph.translators import Afr
-from volgraph.translators.cluster.afr.strict import slices
+from volgraph.translators.cluster.afr.strict import block_slices, slices
 
 PAGE, MIB = 4096, 1 << 20
 
@@ -68,7 +68,7 @@ def connect(servers):
 @pytest.mark.parametrize("size", [32 * MIB, pytest.param(256 * MIB, marks=pytest.mark.nightly)])
 async def test_writes_complete_during_heal_and_scrub_and_reach_all_bricks(servers, tmp_path, monkeypatch, size):
     copies, missed = [tmp_path / each.name / "image" for each in servers], range(0, size, 2 * MIB)
-    between_slices, checksum = slices.SlicedHeal._between_slices, slices.checksum
+    between_slices, checksum = block_slices.BlockSlices.between_slices, block_slices.checksum
     stale_at_write, compared_at_write = [], []
 
     async def pause_for_write(*args):
@@ -82,8 +82,8 @@ async def test_writes_complete_during_heal_and_scrub_and_reach_all_bricks(server
             compared_at_write.append(node.name)
         return await checksum(call, fd, offset, node)
 
-    for name in ("SLICE_SECONDS", "IDLE_SLICE_SECONDS"):  # or a fast machine might need only one slice
-        monkeypatch.setattr(slices, name, 0)
+    monkeypatch.setattr(slices, "SLICE_SECONDS", 0)
+    monkeypatch.setattr(block_slices, "IDLE_SLICE_SECONDS", 0)  # or a fast machine might need only one slice
     async with connect(servers) as volume, await volume.open("/image", "wb") as file:
         writer = Writer(file, size)
         for offset in range(0, size, MIB):
@@ -95,14 +95,14 @@ async def test_writes_complete_during_heal_and_scrub_and_reach_all_bricks(server
 
         async with connect(servers) as healer:
             await until(lambda: all(each.graph.top.replicas.all_online for each in (volume, healer)), "all replicas")
-            monkeypatch.setattr(slices.SlicedHeal, "_between_slices", pause_for_write)
+            monkeypatch.setattr(block_slices.BlockSlices, "between_slices", pause_for_write)
             healed = await writer.beside(healer.heal())
 
             assert healed.clean
             assert any(0 < count < len(missed) for count in stale_at_write), stale_at_write
             assert [writer.stale_in(copy) for copy in copies] == [[], [], []]
 
-            monkeypatch.setattr(slices, "checksum", checksum_after_write)
+            monkeypatch.setattr(block_slices, "checksum", checksum_after_write)
             scrubbed = await writer.beside(healer.heal(verify=True))
 
             assert (scrubbed.clean, scrubbed.healed) == (True, [])

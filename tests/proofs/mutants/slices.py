@@ -21,10 +21,10 @@ from tests.support.simulation.silence import Cluster, servers
 from tests.support.simulation.slices import small_slices
 from volgraph.graph import Call, Fd
 from volgraph.translators.cluster.afr.mirror.superblock import UNDECIDED_MAX
-from volgraph.translators.cluster.afr.strict import conflict_record, conflicts, rules, slices
+from volgraph.translators.cluster.afr.strict import block_slices, conflict_record, conflicts, rules
+from volgraph.translators.cluster.afr.strict.block_slices import BlockSlices, Slice
 from volgraph.translators.cluster.afr.strict.conflict_record import Recorded
 from volgraph.translators.cluster.afr.strict.copying import Copier
-from volgraph.translators.cluster.afr.strict.slices import Slice, SlicedHeal
 from volgraph.translators.common.watches import Ranges, changes_in, with_changes
 from volgraph.translators.storage.memory import PAGE
 from volgraph.translators.storage.memory.node import MemoryNode
@@ -62,7 +62,7 @@ class StaleFile:
 
     async def heal(self, event):
         """Run `event` in the second pause, when two blocks are copied and only the first is synced."""
-        pause, pauses = SlicedHeal._between_slices, []
+        pause, pauses = BlockSlices.between_slices, []
 
         async def pause_with_event(heal, stack):
             if heal.afr is self.cluster.mirrors["healer"]:
@@ -71,7 +71,7 @@ class StaleFile:
                     await event(heal)
             await pause(heal, stack)
 
-        with mock.patch.object(SlicedHeal, "_between_slices", pause_with_event):
+        with mock.patch.object(BlockSlices, "between_slices", pause_with_event):
             report = await self.healer.heal("/f")
         assert not report.failed, report.failed
         assert len(pauses) >= 2, "the heal was not sliced"
@@ -103,7 +103,7 @@ async def another_client_completes_the_sink():
     async def write_and_heal(_):
         await file.write(1, b"3")
         await file.reach("writer", "abc")
-        with mock.patch.object(SlicedHeal, "step", return_value=None):  # as earlier releases do
+        with mock.patch.object(BlockSlices, "step", return_value=None):  # as earlier releases do
             await file.writer.heal("/f")
 
     async with stale_file() as file:
@@ -170,7 +170,7 @@ async def first_source_misses_a_write():
 
 async def write_follows_a_comparison():
     async def scan_and_write(heal):
-        await heal.scan(anyio.current_time() + 1)
+        await heal.scan()
         await file.write(BLOCKS - 1, b"3")
 
     async with stale_file(missed=b"222") as file:
@@ -183,12 +183,12 @@ def ignoring_changes(is_ignored):
     async def poll(real, heal, hold):
         return {each: Ranges() if is_ignored(hold, each) else found for each, found in (await real(heal, hold)).items()}
 
-    return wrapping(SlicedHeal, "poll", poll)
+    return wrapping(BlockSlices, "poll", poll)
 
 
 @contextmanager
 def write_after_the_pause():
-    write, pause, late = Copier.write_block, SlicedHeal._between_slices, []
+    write, pause, late = Copier.write_block, BlockSlices.between_slices, []
 
     async def postpone(copier, sink, data, offset, may_refuse):
         if offset == PAGE and not (late or data.startswith(b"3")):
@@ -203,7 +203,7 @@ def write_after_the_pause():
 
     with (
         mock.patch.object(Copier, "write_block", postpone),
-        mock.patch.object(SlicedHeal, "_between_slices", pause_and_write),
+        mock.patch.object(BlockSlices, "between_slices", pause_and_write),
     ):
         yield
 
@@ -229,11 +229,11 @@ def unwatched(method, applies=lambda call: True):
 
 @contextmanager
 def apply_comparisons_after_the_poll():
-    scan, catch_up, equal = SlicedHeal.scan, Slice._catch_up, []
+    scan, catch_up, equal = BlockSlices.scan, Slice._catch_up, []
 
-    async def scan_for_later(heal, deadline):
-        with mock.patch.object(slices.Worklist, "remove", lambda work, *block: note(work, block)):
-            await scan(heal, deadline)
+    async def scan_for_later(heal):
+        with mock.patch.object(block_slices.BlockList, "remove", lambda work, *block: note(work, block)):
+            await scan(heal)
 
     def note(work, block):
         work.unscanned.remove(*block)
@@ -245,7 +245,7 @@ def apply_comparisons_after_the_poll():
             piece._heal.work.remove(*equal.pop())
 
     with (
-        mock.patch.object(SlicedHeal, "scan", scan_for_later),
+        mock.patch.object(BlockSlices, "scan", scan_for_later),
         mock.patch.object(Slice, "_catch_up", catch_up_and_apply),
     ):
         yield

@@ -23,7 +23,7 @@ from volgraph.testing.simulation.cluster import Cluster
 from volgraph.testing.simulation.plan import CRASHES, UNDONE_BY, Fault, Go
 from volgraph.testing.simulation.simulate import _accept_restored, _plain_image
 from volgraph.translators import Afr, Cipher
-from volgraph.translators.cluster.afr.strict import conflicts, copying, recovery, slices
+from volgraph.translators.cluster.afr.strict import block_slices, conflicts, copying, recovery, slices
 from volgraph.translators.storage.memory import PAGE, Faults, MemoryStore
 from volgraph.volume import Volume
 
@@ -39,11 +39,11 @@ FOPS = "fstat", "rchecksum", "readv", "writev", "fsync", "ftruncate", "xattrop",
 @contextmanager
 def small_slices(blocks=2):
     """Make a block one page, and end each slice after that many blocks."""
-    times = {"SLICE_SECONDS": 0, "IDLE_SLICE_SECONDS": 0}
     with (
         mock.patch.multiple(copying, BLOCK_BYTES=PAGE, BLOCKS_IN_FLIGHT=blocks),
         mock.patch.object(conflicts, "BLOCK_BYTES", PAGE),
-        mock.patch.multiple(slices, SLICE_BLOCKS_MIN=blocks, **times),
+        mock.patch.multiple(block_slices, SLICE_BLOCKS_MIN=blocks, IDLE_SLICE_SECONDS=0),
+        mock.patch.object(slices, "SLICE_SECONDS", 0),
     ):
         yield
 
@@ -51,8 +51,8 @@ def small_slices(blocks=2):
 @contextmanager
 def counting_slices():
     """Count what sliced heals do, and what they find."""
-    counts, heal = Counter(), slices.SlicedHeal
-    poll, scan, between, record_tie = heal.poll, heal.scan, heal._between_slices, conflicts.record_tie
+    counts, heal = Counter(), block_slices.BlockSlices
+    poll, scan, between, record_tie = heal.poll, heal.scan, heal.between_slices, conflicts.record_tie
 
     async def counted_poll(self, hold):
         watched = set(self._polled)
@@ -75,7 +75,7 @@ def counting_slices():
         return record_tie(*args)
 
     with (
-        mock.patch.multiple(heal, poll=counted_poll, scan=counted_scan, _between_slices=counted_pause),
+        mock.patch.multiple(heal, poll=counted_poll, scan=counted_scan, between_slices=counted_pause),
         mock.patch.object(conflicts, "record_tie", counted_tie),
         mock.patch.object(recovery, "record_tie", counted_tie),
     ):
@@ -242,7 +242,7 @@ def run_slices(seed):
     with (
         tempfile.TemporaryDirectory() as directory,
         small_slices(rng.randint(1, 3)),
-        mock.patch.multiple(slices, **limits),
+        mock.patch.multiple(block_slices, **limits),
         counting_slices() as counts,
         quiet(),
     ):

@@ -10,7 +10,9 @@ Modules, in reading order:
     recovery       making copies equal before they are used; unfinished moves
     changes        the outcome of a change that has lost its majority
     copying        comparing and overwriting one copy
-    slices         healing and scrubbing the data of a file beside its writers
+    slices         healing and scrubbing an object beside its writers
+    block_slices   that for the data of a file
+    name_slices    that for the entries of a directory
     reads          reads of one object
     lookups        lookups of names and paths
     listings       pages of a directory, and the attributes of their entries
