@@ -337,7 +337,7 @@ class Plan(NamedTuple):
     undisturbed_puts: int = 40
 
 
-QUICK_PLAN = Plan(files=(2 * FILES_PER_DIRECTORY,), layouts=("many",), undisturbed_puts=2)
+QUICK_PLAN = Plan(files=(200,), layouts=("one",), undisturbed_puts=2)
 
 
 def _obstacle(files: int) -> str:
