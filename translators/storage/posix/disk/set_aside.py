@@ -86,7 +86,7 @@ class SetAside:
     def added(self, found: Found, parent: Gfid) -> None:
         """Move away an entry that has no gfid."""
         brick = self.brick
-        if brick.metadata.apart and brick.owner.suspect and not brick.owner.swept:
+        if brick.metadata.apart and brick.owner.suspect and not (brick.owner.swept or brick.recent.are_swept):
             raise fail(errno.EAGAIN, "the gfid may yet be restored from a handle")
         path = os.path.join(brick.handles.path(parent) or b"", found.name)
         self._detach(self._move(found, found.name, f"{os.fsdecode(path)!r} was added"))
