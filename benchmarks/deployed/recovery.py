@@ -30,7 +30,7 @@ from benchmarks.deployed.writer import PUT_PAUSE_SECONDS
 from benchmarks.measure import QUICK, Scale
 from benchmarks.tables import Row, Table, duration
 from tests.support.paths import ROOT
-from tests.support.waiting import wait_until
+from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph.translators.common.terms import DIRTY_KEY
 
 RECOVERY = "recovery"
@@ -44,7 +44,8 @@ SPACE_PER_FILE = 4 * 4096
 """A block on each brick, and a margin for entries and handles."""
 BUSY = "0"
 """The directory in which clients write. Its old file `0` is the one that events damage."""
-HEAL_SECONDS_MAX = 24 * 3600
+HEAL_SECONDS_PER_FILE_MAX = 0.05
+"""It only ends a heal that makes no progress."""
 POLL_SECONDS = 0.1
 IDLE_SECONDS, IDLE_LOAD = 0.3, 0.03
 
@@ -119,6 +120,7 @@ class Site(Deployment):
         """The peak of the commands that have run since it was reset."""
         super().__init__(stack, checkout, gettempdir(), keepers=False)
         self.files, self.directories = files, directories
+        self._patience = HANG_SECONDS + files * HEAL_SECONDS_PER_FILE_MAX
         self.damaged = self.bricks[-1] / BUSY / "0"
         self.spec.write_text(
             self.spec.read_text().replace("  subvolumes", "  option self-heal-daemon off\n  subvolumes")
@@ -162,7 +164,7 @@ class Site(Deployment):
             owner.write_text(record)
 
     def heal(self) -> None:
-        self.volgraph("heal", "--until-healthy", str(HEAL_SECONDS_MAX), self.spec)
+        self.volgraph("heal", "--until-healthy", f"{self._patience:.0f}", self.spec)
 
     def start_writer(self) -> Writer:
         return Writer(self, f"/{BUSY}", "--put")
@@ -181,7 +183,7 @@ class Site(Deployment):
             time.sleep(IDLE_SECONDS)
             return self.cpu_seconds() - before < IDLE_LOAD * IDLE_SECONDS
 
-        wait_until(is_idle, "idle servers", HEAL_SECONDS_MAX)
+        wait_until(is_idle, "idle servers", self._patience)
 
     def verify(self, every_file: bool) -> None:
         """Require a healthy volume, the same entries on all bricks, and equal contents of all or the changed files."""
