@@ -11,8 +11,9 @@ from __future__ import annotations
 
 import errno
 
-from volgraph.graph import Call, Gfid
-from volgraph.graph.xdata import SYNC_FAILED_KEY, Rewrite
+from volgraph.graph import ROOT_GFID, Call, Gfid
+from volgraph.graph.xdata import STRICT_KEY, SYNC_FAILED_KEY, Rewrite
+from volgraph.translators.common.parking import Request
 
 
 def rewrite_step(call: Call) -> object:
@@ -36,10 +37,11 @@ class FailedSyncs:
         self._rewriting.discard(gfid)
         self.files.discard(gfid)
 
-    def confirm_all(self) -> None:
-        """Conclude a successful sync of every object. Raise EIO if some file may still not be on the disk."""
-        if self.files:
-            raise OSError(errno.EIO, "an earlier sync failed, and no heal has rewritten all files since")
+    def report(self, call: Call, gfid: Gfid) -> dict[str, int]:
+        """Return what the xdata of a reply about an object says of failed syncs."""
+        if gfid == ROOT_GFID and call.asked(STRICT_KEY) == Request.SYNC_ALL:
+            return {SYNC_FAILED_KEY: len(self.files)}
+        return {SYNC_FAILED_KEY: 1} if gfid in self.files else {}
 
     def confirm(self, call: Call, gfid: Gfid) -> None:
         """Conclude a mirror's successful sync. Raise an error if it proves nothing, because an earlier one has failed.

@@ -43,7 +43,7 @@ from volgraph.graph import (
     XattropKind,
     host,
 )
-from volgraph.graph.xdata import STRICT_KEY
+from volgraph.graph.xdata import STRICT_KEY, SYNC_FAILED_KEY
 from volgraph.translators import Memory, Posix
 from volgraph.translators.common.parking import (
     PARKING_GFID,
@@ -269,26 +269,24 @@ async def test_copy_of_brick_keeps_parked_objects(tmp_path: Path, metadata: str)
         assert [await record(brick, gfid) for gfid in (A, B, C)] == [b"born"] * 3
 
 
+async def sync_all(brick: Translator, caller: Call = INTERNAL) -> int:
+    reply = await brick.xattrop(caller.with_xdata(Request.SYNC_ALL.xdata), Loc(ROOT_GFID), XattropKind.ADD_ARRAY, {})
+    return reply.xdata[SYNC_FAILED_KEY]
+
+
 async def test_sync_all_is_internal_and_needs_a_reliable_syncfs(brick: Translator) -> None:
-    await make(brick, "file", A, at(b"a"))
     with fails(errno.EPERM):
-        await brick.xattrop(Call().with_xdata(Request.SYNC_ALL.xdata), Loc(A), XattropKind.GET_AND_SET, {})
-    is_refused = isinstance(brick, Posix) and brick.io_mode == "worker"
-    with fails(errno.EOPNOTSUPP) if is_refused else nullcontext():
-        await stamp(brick, A, Request.SYNC_ALL)
-    assert await record(brick, A) == (b"born" if is_refused else b"stamped")
+        await sync_all(brick, Call())
+    with fails(errno.EOPNOTSUPP) if isinstance(brick, Posix) and brick.io_mode == "worker" else nullcontext():
+        assert await sync_all(brick) == 0
 
 
-async def test_sync_all_makes_other_objects_durable_unless_a_sync_has_failed() -> None:
+async def test_sync_all_makes_other_objects_durable_and_counts_failed_syncs() -> None:
     async with Graph(brick := Memory("brick")):
         await make(brick, "file", A, at(b"a"))
-        await make(brick, "file", B, at(b"b"))
-        await stamp(brick, B, Request.PLAIN)
+        await stamp(brick, A, Request.PLAIN)
         brick.store.failed_syncs.add(B)
-        with fails(errno.EIO):
-            await stamp(brick, A, Request.SYNC_ALL)
-        brick.store.failed_syncs.discard(B)
-        await stamp(brick, A, Request.SYNC_ALL)
+        assert await sync_all(brick) == 1
         brick.crash("synced")
     async with Graph(brick := Memory("brick", store=brick.store)):
-        assert (await record(brick, A), await record(brick, B)) == (b"born", b"stamped")
+        assert await record(brick, A) == b"stamped"
