@@ -88,6 +88,10 @@ def without_sync_of_intent(*, before, after):
     return wrapping(Hold, "store", store)
 
 
+async def all_parked(real, sweeper, limit):
+    return 0, await sweeper.parked()
+
+
 def constant(owner, name, value):
     """Give an attribute of all instances one value, and ignore assignments."""
     return partial(mock.patch.object, owner, name, property(lambda _: value, lambda *_: None))
@@ -207,7 +211,7 @@ STRICT = (
     Mutant(
         "S13",
         "the sweep destroys a file whose removal is undecided",
-        wrapping(Sweeper, "_removed", lambda _, sweeper: sweeper.parked()),
+        wrapping(Sweeper, "_removed", all_parked),
         by_schedule(f"{UNLINK_OF_CURRENT_COPIES}; bc: create e/y, unlink e/y; ab: read d/x"),
     ),
     Mutant(

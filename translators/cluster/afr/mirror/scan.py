@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import math
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import NoReturn
 
@@ -29,6 +29,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ABSENT
+from volgraph.graph.features import LISTING_BYTES
 from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.transparency import look_through
@@ -45,7 +46,8 @@ from volgraph.translators.storage.changelog import (
 )
 
 from .changelog import ZEROS, Changelog, Update
-from .listing import entries_of, list_entries
+from .gfid_set import GfidSet
+from .listing import list_entries
 from .query import DEFINITE
 from .quorum import Copy, naming_full_replica
 from .replica_set import ReplicaSet
@@ -133,7 +135,7 @@ class TreeWalk:
     _skips: Skips | None
     _needs_all: bool
     _waiting: deque[Gfid]
-    _seen: set[Gfid]
+    _seen: GfidSet
     _last: Directory | None = None
 
     def __aiter__(self) -> TreeWalk:
@@ -183,7 +185,7 @@ def walk(
 
     The entries carry the xdata that `call` requests.
     """
-    return TreeWalk(children, call, skips, needs_all, deque([top]), {top})
+    return TreeWalk(children, call, skips, needs_all, deque([top]), GfidSet([top]))
 
 
 # --- heal indices -----------------------------------------------------------------------------------------------------
@@ -200,37 +202,53 @@ ENTRY_BYTES = 256
 """An upper bound for the size of one index entry in a reply."""
 
 
-async def index_of(node: Translator, call: Call, indices: Sequence[str] = INDICES) -> set[Gfid] | None:
+async def index_of(
+    node: Translator, call: Call, indices: Sequence[str] = INDICES, into: GfidSet | None = None
+) -> GfidSet | None:
     """Return the objects in the indices of the bricks below `node`, or None if one has no accessible index.
 
     Below a cluster, only online children are asked. What an offline one knows is healed when it returns.
+    The objects are added to the set `into`, if one is given.
     """
+    found = GfidSet() if into is None else into
     if len(members := look_through(node, ("getxattr", "opendir", "readdir")).below) > 1:
-        everything: set[Gfid] = set()
         for below in members:
-            if below.state is not State.UP:
-                continue
-            part = await index_of(below, call, indices)
-            if part is None:
+            if below.state is State.UP and await index_of(below, call, indices, found) is None:
                 return None
-            everything |= part
-        return everything
-    gfids: set[Gfid] = set()
+        return found
     for index in indices:
         try:
-            where = Gfid((await node.getxattr(call, ROOT_LOC, index)).values[index])
-            gfids |= _gfids_of(await entries_of(node, call, where))
+            await _list_index(node, call, Gfid((await node.getxattr(call, ROOT_LOC, index)).values[index]), found)
         except OSError as error:
             if error.errno in (errno.ENODATA, errno.EOPNOTSUPP, *ABSENT):
                 return None
             raise
-    return gfids
+    return found
 
 
-async def unverified(afr: ReplicaSet, replica: int) -> set[Gfid]:
-    """Return the objects that have not been recovered since a brick lost power."""
-    call = afr.replicas.own_call()
-    return _gfids_of(await afr.fencing.ask(replica, lambda node: entries_of(node, call, UNVERIFIED_INDEX_GFID)))
+async def unverified(afr: ReplicaSet, replica: int, into: GfidSet | None = None) -> GfidSet:
+    """Return the objects that have not been recovered since a brick lost power. See `index_of` for `into`."""
+    call, found = afr.replicas.own_call(), GfidSet() if into is None else into
+    await afr.fencing.ask(replica, lambda node: _list_index(node, call, UNVERIFIED_INDEX_GFID, found))
+    return found
+
+
+async def _list_index(node: Translator, call: Call, index: Gfid, found: GfidSet) -> None:
+    """Add the objects in an index to `found`. It may be huge, so only one page of entries is kept."""
+    fd, offset = Fd(index, is_dir=True), 0
+    await node.opendir(call, Loc(index), fd)
+    try:
+        while True:
+            await checkpoint()
+            page = await node.readdir(call, fd, LISTING_BYTES, offset)
+            for entry in page.entries:
+                with suppress(ValueError):  # the name of its base file is not a gfid
+                    found.add(Gfid.from_text(entry.name.decode()))
+            if page.end or not page.entries:
+                return
+            offset = page.entries[-1].offset
+    finally:
+        node.release(fd)
 
 
 async def drop_from_indices(afr: ReplicaSet, gfid: Gfid, exists: bool) -> None:
@@ -259,17 +277,6 @@ async def blamed_replicas(brick: Translator, call: Call) -> set[str]:
         if found := await find_on(brick, call.with_xdata({"list-xattr": 1}), Loc(gfid)):
             keys |= {key for key, value in (found.xdata or {}).items() if XATTROP in marked({key: value})}
     return {key.removeprefix(AFR_PREFIX) for key in keys if ".volgraph-" not in key}
-
-
-def _gfids_of(entries: Iterable[Entry]) -> set[Gfid]:
-    """Return the gfids among the entries of an index. The name of its base file is not a gfid."""
-    found: set[Gfid] = set()
-    for entry in entries:
-        try:
-            found.add(Gfid.from_text(entry.name.decode()))
-        except ValueError:
-            continue
-    return found
 
 
 class JoinedIndices:

@@ -16,6 +16,7 @@ from volgraph.graph.healing import HealReport
 from volgraph.graph.logs import best_effort, get_logger
 
 from .assembly import Assembly
+from .gfid_set import GfidSet
 
 log = get_logger("afr")
 
@@ -51,8 +52,8 @@ class HealTrigger:
     """The members of `_left` that failed because a disk was full."""
     _free: dict[str, int] = field(init=False, factory=dict)
     """The free bytes of each brick after that failure."""
-    _woken: dict[Gfid, float] = field(init=False, factory=dict)
-    """When a heal was triggered for each pending object. Healed objects are dropped: any counters on them are new."""
+    _woken: dict[float, GfidSet] = field(init=False, factory=dict)
+    """The pending objects that have triggered a heal, by its time. Healed ones are dropped: their counters are new."""
 
     def __attrs_post_init__(self) -> None:
         self.afr.healer.listeners.append(self._on_heal)
@@ -69,11 +70,11 @@ class HealTrigger:
             self._undecided.pop(directory, None)
         self._undecided |= dict.fromkeys(split - self._undecided.keys(), ())
         self._free = {}
-        for item in report.healed:
-            self._woken.pop(item.gfid, None)
+        for woken in self._woken.values():
+            woken.difference_update(item.gfid for item in report.healed)
 
     async def run(self) -> None:
-        clock, marked = self.afr.seams.clock, set[Gfid]()
+        clock, marked = self.afr.seams.clock, GfidSet()
         pause, tried_at = POLL_SECONDS, clock.monotonic()
         while True:
             await clock.sleep(pause)
@@ -82,23 +83,32 @@ class HealTrigger:
                 continue  # the healer wakes as soon as more children are up
             for child in sorted(self.afr.replicas.up):  # a disk may have been restored in place
                 self.afr.monitor.probe(child)
-            if self.afr.healer.awaits_turn:
-                continue
-            before = marked
-            with best_effort(log):
-                marked = await self.afr.healer.outstanding()
-            self._left &= marked | self._no_space  # if one is listed again, an online replica has missed it since
-            recent = {gfid: at for gfid, at in self._woken.items() if gfid in marked and now - at < AGAIN_SECONDS}
-            self._woken = recent
-            # An object may be dirty because it is being changed right now. Count only those seen in two polls.
-            stale = (marked & before) - self._left - recent.keys()
+            if self.afr.healer.awaits_turn or self.afr.healer.is_running:
+                continue  # that heal lists the indices itself, which may be huge
+            marked, stale = await self._poll(marked, now)
             waited = now - tried_at
             if stale or waited >= HEAL_RETRY_SECONDS or (waited >= FULL_RETRY_SECONDS and await self._gained_space()):
-                self._woken |= dict.fromkeys(stale, now)
+                self._woken[now] = stale
                 tried_at = now
                 self.afr.healer.wake()
             await self._recheck_entry_conflicts()
             pause = POLL_SECONDS + SECONDS_PER_PENDING * len(marked)
+
+    async def _poll(self, before: GfidSet, now: float) -> tuple[GfidSet, GfidSet]:
+        """Return the objects that the bricks list, and those of them that should trigger a heal."""
+        marked = before
+        with best_effort(log):
+            marked = await self.afr.healer.outstanding()
+        # If one of these is listed again later, an online replica has missed it since.
+        self._left = {gfid for gfid in self._left if gfid in marked or gfid in self._no_space}
+        self._woken = {at: woken for at, woken in self._woken.items() if now - at < AGAIN_SECONDS}
+        # An object may be dirty because it is being changed right now. Count only those seen in two polls.
+        stale = GfidSet(marked)
+        stale.difference_update(gfid for gfid in marked if gfid not in before or gfid in self._left)
+        for woken in self._woken.values():
+            woken.difference_update(gfid for gfid in woken if gfid not in marked)
+            stale.difference_update(woken)
+        return marked, stale
 
     async def _recheck_entry_conflicts(self) -> None:
         """Heal each directory with an entry conflict again if it has changed on any replica.

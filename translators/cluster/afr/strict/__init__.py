@@ -18,6 +18,7 @@ Modules, in reading order:
     listings       pages of a directory, and the attributes of their entries
     names          changes to directory entries
     sweep          destroying parked objects
+    batches        healing small files together
     survey         what an object needs from the healer
     heal_run       the order and the results of one heal
     healer         heals and scrubs of the volume

@@ -214,7 +214,7 @@ class HealDaemon(HealService):
         if found is None:
             return await self._whole_tree(on)
         self.lacking = {}
-        return found
+        return set(found)
 
     async def _whole_tree(self, on: Collection[int] | None = None) -> set[Gfid]:
         """Return every object that any child has."""

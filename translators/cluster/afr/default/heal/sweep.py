@@ -124,9 +124,9 @@ class Sweep:
 
     async def _heal_volume(self, everything: bool) -> None:
         run, online, index_filter = self.run, frozenset(self.afr.replicas.up), self.run.request.index_filter
-        waiting = await (self.daemon.candidates(True) if everything else self.daemon.healable(index_filter))
+        waiting = set(await (self.daemon.candidates(True) if everything else self.daemon.healable(index_filter)))
         if run.request.is_scrub:  # no entry leads to a file that was moved out of a brick
-            waiting |= await self.daemon.marked() or set()
+            waiting.update(await self.daemon.marked() or ())
         if run.request.is_requested:
             run.findings.to_compare.update(self.daemon.lacking)
         await self._run_passes(waiting)
@@ -248,7 +248,7 @@ class Sweep:
         results, renames, edits = self.run.results, self.run.renames, self.run.findings.edits
         is_resumable = self.run.request.is_scrub and len(waiting) > 1
         cursor = ScrubCursor(self.afr, self.afr.replicas.own_call()) if is_resumable else None
-        order = sorted(waiting) if cursor is None else await cursor.in_turn(waiting)
+        order = sorted(waiting) if cursor is None else [*await cursor.in_turn(waiting)]
         for _ in range(PASSES_MAX):
             await self._pass_once(order, cursor)
             to_compare_again = [results.compared_without.pop(child, ()) for child in self.afr.replicas.up]

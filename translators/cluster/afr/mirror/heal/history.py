@@ -6,7 +6,8 @@ With `strict-writes`, the conflicts in the history protect data, and only `stric
 from __future__ import annotations
 
 import errno
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterator, Mapping
+from itertools import chain
 
 import attrs
 
@@ -14,6 +15,7 @@ from volgraph.graph import Call, Gfid, children_first
 from volgraph.graph._attrs import define, field
 from volgraph.graph.logs import best_effort, get_logger, ignoring
 
+from ..gfid_set import GfidSet
 from ..replica_set import ReplicaSet
 from ..superblock import History, Root, Superblock
 
@@ -115,13 +117,12 @@ class ScrubCursor:
     def __attrs_post_init__(self) -> None:
         self._stored_at = self._afr.seams.clock.monotonic()
 
-    async def in_turn(self, gfids: Iterable[Gfid]) -> list[Gfid]:
-        """Sort the objects, starting with those that the last scrub did not reach."""
-        order, last = sorted(gfids), b""
+    async def in_turn(self, gfids: Collection[Gfid]) -> Iterator[Gfid]:
+        """Return the objects in ascending order, starting with those that the last scrub did not reach."""
+        order, last = GfidSet(gfids), b""
         with best_effort(log):
             last = (await self._root.load("scrub_cursor")).scrub_cursor
-        rest = [gfid for gfid in order if gfid > last]
-        return rest + order[: len(order) - len(rest)]
+        return chain((gfid for gfid in order if gfid > last), (gfid for gfid in order if gfid <= last))
 
     async def reached(self, gfid: Gfid) -> None:
         """Move the cursor to this object, unless it was written recently."""

@@ -6,7 +6,7 @@ import errno
 import math
 import os
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence, Set
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext
 from traceback import extract_tb
 from typing import Generic, Protocol, TypeAlias, TypeVar
@@ -29,6 +29,7 @@ from volgraph.graph.healing import HealItem, HealReport
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.translators.storage.changelog import INDEX_FILTER_KEY
 
+from ..gfid_set import GfidSet
 from ..policy import Policy
 from ..replica_set import ReplicaSet
 from ..scan import INDICES, index_of
@@ -179,7 +180,7 @@ class HealService(ABC):
         """Make the outcome of a killed process's changes final, before anyone reads them."""
 
     @abstractmethod
-    async def candidates(self, full: bool, on: Collection[int] | None = None) -> set[Gfid]:
+    async def candidates(self, full: bool, on: Collection[int] | None = None) -> Set[Gfid]:
         """Return the objects that may need healing, according to the replicas `on` or those online."""
 
     @abstractmethod
@@ -278,6 +279,11 @@ class HealService(ABC):
         self._pausing = False
         self.wake()
 
+    @property
+    def is_running(self) -> bool:
+        """Whether a background heal is running in this client."""
+        return self._running is not None
+
     async def rest(self) -> None:
         """Wait until no background heal is running in this client. One that awaits its turn is not running."""
         while self._running is not None:
@@ -306,22 +312,20 @@ class HealService(ABC):
 
     async def marked(
         self, indices: Sequence[str] = INDICES, on: Collection[int] | None = None, index_filter: bytes | None = None
-    ) -> set[Gfid] | None:
+    ) -> GfidSet | None:
         """Return the objects that have changelog counters, or recently had. Return None if a child keeps no index."""
 
         def call() -> Call:
             own = self.afr.replicas.own_call()
             return own if index_filter is None else own.with_xdata({INDEX_FILTER_KEY: index_filter})
 
-        found: set[Gfid] = set()
+        found = GfidSet()
         for number in sorted(self.afr.replicas.up if on is None else on):
-            part = await self.afr.fencing.ask(number, lambda node: index_of(node, call(), indices))
-            if part is None:
+            if await self.afr.fencing.ask(number, lambda node: index_of(node, call(), indices, found)) is None:
                 return None
-            found |= part
         return found
 
-    async def healable(self, index_filter: bytes | None) -> set[Gfid]:
+    async def healable(self, index_filter: bytes | None) -> Set[Gfid]:
         """Return the `candidates` of an index heal that pass the filter."""
         if index_filter is not None:
             with best_effort(log):  # the full search handles or reports the error
@@ -329,9 +333,9 @@ class HealService(ABC):
                     return found
         return await self.candidates(False)
 
-    async def outstanding(self) -> set[Gfid]:
+    async def outstanding(self) -> GfidSet:
         """Return the objects that the bricks list as work for a heal now. This is cheap enough to poll."""
-        return await self.marked(index_filter=self.index_filter()) or set()
+        return await self.marked(index_filter=self.index_filter()) or GfidSet()
 
     @asynccontextmanager
     async def _my_turn(self) -> AsyncIterator[None]:
@@ -380,7 +384,7 @@ class WaitingCache(Generic[T]):
         epoch, index_filter, waiting = healer.afr.replicas.epoch, healer.index_filter(), set[Gfid]()
         if index_filter is not None and len(sample) >= CACHED_MIN:
             healable = await healer.marked(index_filter=index_filter)
-            waiting = waiting if healable is None else set(sample) - healable
+            waiting = waiting if healable is None else {gfid for gfid in sample if gfid not in healable}
         known = self._known if epoch == self._epoch else {}
         self._epoch, self._known = epoch, {gfid: known.get(gfid) for gfid in sorted(waiting)}
         return self._known
