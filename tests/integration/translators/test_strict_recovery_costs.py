@@ -81,13 +81,19 @@ class Site:
         }
 
     async def fill(self, directories, files):
-        """Write through local bricks, which is faster than through their servers."""
-        bricks = [Memory(name, store=host.store) for name, host in self.hosts.items()]
-        async with volgraph.open(Afr.recommended("mirror", bricks), seams=simulated(SEED, "", self.network)) as vol:
-            for directory in range(directories):
-                await vol.mkdir(f"/{directory}")
-                for number in range(files):
-                    await vol.write_bytes(f"/{directory}/old-{number}", b"old")
+        """Write through local bricks, which is faster than through their servers.
+
+        A brick's mark covers several of the objects that one client has created in a row. /0 has a client of its own,
+        so that the same objects share its marks in every volume.
+        """
+        for host, numbers in {"first": [0], "others": range(1, directories)}.items():
+            bricks = [Memory(name, store=each.store) for name, each in self.hosts.items()]
+            top = Afr.recommended("mirror", bricks)
+            async with volgraph.open(top, seams=simulated(SEED, host, self.network)) as vol:
+                for directory in numbers:
+                    await vol.mkdir(f"/{directory}")
+                    for number in range(files):
+                        await vol.write_bytes(f"/{directory}/old-{number}", b"old")
         self._busy = bricks[0].store.root.names[b"0"].gfid
 
     async def start(self, names):
