@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Awaitable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 
 from volgraph.graph import ROOT_LOC, Acknowledged, Call, ChildChanged, Translator, fail, host
-from volgraph.graph.logs import best_effort, get_logger
-from volgraph.graph.xdata import SUSPECT_KEY
+from volgraph.graph.logs import best_effort, get_logger, ignoring
+from volgraph.graph.xdata import _SCRUBBED, SUSPECT_KEY, VERIFIER_KEY
 from volgraph.translators.common.cluster import synced
 
 from ..replica_set import ReplicaSet
@@ -127,6 +127,21 @@ async def trust_rebuilt(afr: ReplicaSet) -> None:
             await _trust(afr, child)
         except OSError as error:
             log.warning("%s: cannot clear the unclean state of %s: %s", afr.name, replicas.children[child].name, error)
+
+
+async def report_scrub(afr: ReplicaSet, child: int, has_stayed: Callable[[int], bool]) -> None:
+    """End a brick's advice to scrub, after a complete scrub. `has_stayed` tests that it has been online throughout.
+
+    The report names the write verifier, so it does nothing if the brick loses power again before it arrives.
+    """
+    call = afr.replicas.own_call()
+    with best_effort(log), ignoring(log, errno.EINVAL):  # the advice stays; a server without marks gives none
+        root = await afr.fencing.ask(child, lambda node: node.lookup(call.with_xdata({VERIFIER_KEY: 1}), ROOT_LOC))
+        verifier = (root.xdata or {}).get(VERIFIER_KEY)
+        if isinstance(verifier, bytes) and has_stayed(child):
+            await afr.fencing.ask(
+                child, lambda node: node.setxattr(call, ROOT_LOC, {SUSPECT_KEY: _SCRUBBED + verifier})
+            )
 
 
 async def report_data_loss(afr: ReplicaSet) -> None:
