@@ -23,7 +23,7 @@ from tests.support.releases.checkouts import COMMITS, CURRENT
 from tests.support.waiting import until
 from volgraph.graph import State
 from volgraph.graph.errors import is_outcome_unknown
-from volgraph.translators.cluster.afr.strict import block_slices, copying, slices
+from volgraph.translators.cluster.afr.strict import block_slices, copying, name_slices, slices
 from volgraph.translators.cluster.afr.strict.changes import Change
 from volgraph.translators.common.parking import RECEIPT_KEY
 
@@ -349,6 +349,49 @@ def test_heal_keeps_its_lock_if_a_released_server_cannot_watch(releases, release
         assert between_slices, "the heal has paused"
         assert contents(servers, "file") == {data}
         assert vol.heal(verify=True).clean
+
+
+CHANGE_NAMES = """
+import sys, volgraph
+with volgraph.open_sync(sys.argv[1]) as vol:
+    vol.unlink("/d/" + sys.argv[2])
+    vol.write_bytes("/d/released", b"x")
+"""
+NAMES = [f"{number:0100}" for number in range(210)]
+
+
+def client_with_stale_directory(servers):
+    vol = servers.client(*recommended_lines(), "self-heal-daemon off")
+    vol.mkdir("/d")
+    with missed_by_c(servers, vol):
+        for name in NAMES:
+            vol.write_bytes(f"/d/{name}", b"")
+    return vol
+
+
+def test_heal_in_slices_copies_the_names_that_a_released_client_changes(releases, monkeypatch, tmp_path):
+    pause, removed = name_slices.NameSlices.between_slices, []
+
+    async def change_and_pause(heal, turn):
+        if heal.work.done and not removed:
+            removed.append(next(name for name in NAMES if name.encode() not in heal.work.todo))
+            spec = spec_reaching(servers, "abc", [*recommended_lines(), "self-heal-daemon off"])
+            await anyio.to_thread.run_sync(releases("0.4.0").python, CHANGE_NAMES, spec, removed[0])
+        await pause(heal, turn)
+
+    monkeypatch.setattr(name_slices.NameSlices, "between_slices", change_and_pause)
+    with OldCluster(tmp_path, release=CURRENT) as servers:
+        assert client_with_stale_directory(servers).heal().clean
+    assert len(removed) == 1
+    assert [{*os.listdir(each)} for each in tmp_path.glob("**/d")] == [{*NAMES, "released"} - {*removed}] * 3
+
+
+@pytest.mark.parametrize("released", [pytest.param("a", marks=pytest.mark.nightly), "c"])
+def test_heal_lists_a_directory_if_a_released_server_cannot_watch(releases, released, monkeypatch, tmp_path):
+    monkeypatch.setattr(name_slices.NameSlices, "between_slices", lambda *_: pytest.fail("the heal has paused"))
+    with MixedCluster(tmp_path, release=releases("0.4.0"), released=released) as servers:
+        assert client_with_stale_directory(servers).heal().clean
+    assert [{*os.listdir(each)} for each in tmp_path.glob("**/d")] == [{*NAMES}] * 3
 
 
 def test_old_servers_take_a_condition_only_through_a_mirror(releases, tmp_path):

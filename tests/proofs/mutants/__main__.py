@@ -27,6 +27,7 @@ from tests.proofs.mutants.edits import EDITS
 from tests.proofs.mutants.fencing import FENCING
 from tests.proofs.mutants.heals import HEALS
 from tests.proofs.mutants.locks import LOCKS
+from tests.proofs.mutants.name_slices import NAME_SLICES
 from tests.proofs.mutants.offsite import OFFSITE
 from tests.proofs.mutants.out_of_band import OUT_OF_BAND_CHANGES
 from tests.proofs.mutants.put import PUT
@@ -66,6 +67,7 @@ MUTANTS = tuple(
             *RELAYS,
             *RESIZING,
             *SLICES,
+            *NAME_SLICES,
             *STRICT,
             *STRICT_READS,
             *TREES,

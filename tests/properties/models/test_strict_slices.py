@@ -7,6 +7,7 @@ import pytest
 
 from tests.support.cases import nightly, soak
 from tests.support.models import strict_ties
+from tests.support.models.strict_name_slices import NameSliceModel
 from tests.support.models.strict_object_search import exhaust, replay
 from tests.support.models.strict_slices import NOT_DURABLE, WRONG_DATA, SliceModel
 from tests.support.models.strict_slices_search import CLAUSES, counterexample, walk
@@ -26,6 +27,8 @@ from volgraph.translators.common.parking import Request
         nightly(SliceModel(events=0, healers=2, start="stale"), id="two-healers"),
         soak(SliceModel(healers=2, start="failed-sync"), id="two-rewrites"),
         nightly(TieModel(), id="ties"),
+        pytest.param(NameSliceModel(), id="names"),
+        nightly(NameSliceModel(events=2), id="names-two-events"),
     ],
 )
 def test_no_reachable_state_has_a_violation(model):

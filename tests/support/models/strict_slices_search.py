@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 import attrs
 
+from tests.support.models.strict_name_slices import NameSliceModel
 from tests.support.models.strict_object_search import Result, exhaust, replay
 from tests.support.models.strict_slices import SliceModel
 from tests.support.models.strict_ties import TieModel
@@ -19,7 +20,7 @@ WALK_STEPS = 100
 class Clause(NamedTuple):
     wrong_version: str
     schedule: str  # a counterexample, which begins with the label of an initial state
-    model: SliceModel | TieModel = SliceModel(events=2)
+    model: SliceModel | TieModel | NameSliceModel = SliceModel(events=2)
 
 
 FIRST_SLICE = "X locks abc; X visits block 0; X unlocks"
@@ -106,7 +107,38 @@ TIE_CLAUSES = {
     )
 }
 
-CLAUSES = SLICE_CLAUSES | TIE_CLAUSES
+LISTING_AB = "stale; X locks abc and polls; " + "; ".join(f"X lists name {n} of {at}" for at in "ab" for n in "01")
+LISTING_C = "X lists name 0 of c; X lists name 1 of c; X locks abc and copies name 0"
+LOST_NAME = f"{LISTING_AB}; {LISTING_C}; c loses power; X locks abc and finishes"
+INTERRUPTED = "equal; W changes name 0 on ab and dies after a"
+
+NAME_CLAUSES = {
+    name: Clause(wrong_version, schedule, NameSliceModel(events=3))
+    for name, wrong_version, schedule in (
+        ("watch-since-clean", "each dirty flag begins the brick's watch again", f"{INTERRUPTED}; W recovers from a ab"),
+        ("all-watches", "a recovery asks only its source what has changed", f"{INTERRUPTED}; W recovers from b ab"),
+        ("one-term", "the watches also serve copies of different terms", "stale; W recovers from a ac"),
+        (
+            "no-watch-if-unverified",
+            "a brick watches a copy that a power loss may have changed",
+            "equal; c loses power; c is trusted; W recovers from a ac",
+        ),
+        ("restart-voids-names", "a watch that a restart has ended reports no name", LOST_NAME),
+        ("watch-sink-names", "the names of a sink are not watched", LOST_NAME),
+        (
+            "watch-source-names",
+            "the names of current copies are not watched",
+            f"{LISTING_AB}; W changes name 1 on ab; {LISTING_C}; X locks abc and finishes",
+        ),
+        (
+            "changes-while-listing",
+            "a poll is discarded while the listing continues",
+            f"{LISTING_AB}; W changes name 1 on ab; X locks abc and polls; {LISTING_C}; X locks abc and finishes",
+        ),
+    )
+}
+
+CLAUSES = SLICE_CLAUSES | TIE_CLAUSES | NAME_CLAUSES
 
 
 def counterexample(name):
@@ -143,10 +175,10 @@ def walk(model, walks, seed):
 
 def main():
     parser = argparse.ArgumentParser("python -m tests.support.models.strict_slices_search", description=__doc__)
-    parser.add_argument("search", choices=("slices", "ties", "clauses"))
+    parser.add_argument("search", choices=("slices", "names", "ties", "clauses"))
     parser.add_argument("--replicas", type=int, choices=(3, 5), default=3)
     parser.add_argument("--without", choices=CLAUSES, default="", metavar="CLAUSE", help="omit a clause")
-    group = parser.add_argument_group("the model of slices")
+    group = parser.add_argument_group("the models of slices")
     group.add_argument("--events", type=int, default=1, help="the number of changes, faults and further heals")
     group.add_argument("--healers", type=int, choices=(1, 2), default=1)
     group.add_argument("--start", choices=dict(SliceModel(5).births()), default="", help="the only initial state")
@@ -161,6 +193,8 @@ def main():
     gc.disable()  # states have no cycles
     if args.search == "ties":
         result = exhaust(TieModel(args.replicas, args.without))
+    elif args.search == "names":
+        result = exhaust(NameSliceModel(args.events, args.without, args.replicas))
     else:
         model = SliceModel(args.replicas, args.events, args.healers, args.start, args.without)
         if not any(model.births()):

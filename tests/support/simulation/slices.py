@@ -109,6 +109,9 @@ class Contents:
 
 
 class SlicedRun:
+    fops = FOPS
+    """Those that a fault may fail."""
+
     def __init__(self, cluster, is_encrypted):
         self.cluster, self.contents, self.is_encrypted = cluster, Contents(), is_encrypted
         self.rng = random.Random(f"{cluster.seed}/slices")
@@ -160,7 +163,7 @@ class SlicedRun:
             code = errno.EIO if self.is_encrypted else rng.choice((errno.EIO, 0))
             seconds = 0.02 if what is Go.LATENCY else rng.choice((0.1, 3))
             fault = Fault(now, what, name, rng.randrange(4), seconds, keep, rng.randint(2, 15), code)
-            fault = attrs.evolve(fault, fop=rng.choice(FOPS), after=rng.randint(30, 250) * len(self.cluster.hosts))
+            fault = attrs.evolve(fault, fop=rng.choice(self.fops), after=rng.randint(30, 250) * len(self.cluster.hosts))
             yield fault
             if what in UNDONE_BY:
                 yield attrs.evolve(fault, what=UNDONE_BY[what], after=rng.choice((0, 100, 300)))
@@ -199,10 +202,15 @@ class SlicedRun:
             await self._accept(vol := Volume(graph, umask=0o022))
             report = await vol.heal()
             assert report.clean, f"heal-converges: {report}"
-        copies = set()
+        images = {}
         for name, host in cluster.hosts.items():
             host.store.drop_caches()
-            image = _plain_image(cluster.tree, graph.nodes, name, host.store.image())
+            images[name] = _plain_image(cluster.tree, graph.nodes, name, host.store.image())
+        self.check_images(images)
+
+    def check_images(self, images):
+        copies = set()
+        for name, image in images.items():
             assert sorted(image) == ["/", "/f"], f"heal-converges: {name} has {sorted(image)}"
             copies.add(data := bytes(image["/f"].content))
         assert len(copies) == 1, f"heal-converges: the blocks differ: {[[*each[::PAGE]] for each in copies]}"
@@ -217,7 +225,7 @@ class SlicedRun:
             await self.check_bricks()
 
 
-def run_slices(seed):
+def run_slices(seed, run_class=SlicedRun):
     """Raise `AssertionError` on a violation, or return the counts of events and faults.
 
     Of every four seeds, the third has a cipher on each replica, and the fourth has five replicas.
@@ -231,7 +239,7 @@ def run_slices(seed):
             await cluster.start()
             try:
                 with anyio.fail_after(EPISODES * 1000):
-                    await SlicedRun(cluster, is_encrypted).play()
+                    await run_class(cluster, is_encrypted).play()
             except Exception as error:
                 innermost_error(error).add_note("; ".join(map(str, cluster.injected)))
                 raise
@@ -255,12 +263,17 @@ def run_slices(seed):
     return counts + faults
 
 
-if __name__ == "__main__":
+def search(run_seed):
+    """Run the seeds that the command line gives, and print the failures and the counts."""
     total = Counter()
     for seed in range(int(sys.argv[1]), int(sys.argv[2]) + 1):
         try:
-            total += run_slices(seed) + Counter(["passed"])
+            total += run_seed(seed) + Counter(["passed"])
         except Exception as raised:
             error = innermost_error(raised)
             print(seed, repr(error), *getattr(error, "__notes__", ())[:1], flush=True)
     print(dict(total))
+
+
+if __name__ == "__main__":
+    search(run_slices)

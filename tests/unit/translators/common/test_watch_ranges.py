@@ -6,8 +6,8 @@ import struct
 import pytest
 
 from volgraph.graph import Attributes
-from volgraph.graph.xdata import WATCH_KEY
-from volgraph.translators.common.watches import END, Ranges, changes_in, with_changes
+from volgraph.graph.xdata import NAMES_KEY, WATCH_KEY
+from volgraph.translators.common.watches import END, Names, Ranges, changes_in, names_in, with_changes, with_names
 
 
 def offsets(ranges):
@@ -47,3 +47,13 @@ def test_reply_round_trip(ranges):
 )
 def test_malformed_reply_is_no_answer(value):
     assert changes_in({WATCH_KEY: value}) is None
+
+
+@pytest.mark.parametrize("names", [None, set(), {b"a"}, {b"\xff", b"b c", b"\1"}])
+def test_reply_with_names_round_trip(names):
+    assert names_in(with_names(Attributes(None), names).xdata) == Names(frozenset(names or ()), names is None)
+
+
+@pytest.mark.parametrize("value", [None, 1, b"", b"\2/a/", b"\1a/", b"\1/a", b"\1//", b"\1/../", b"\1/a\0/", bytes(32)])
+def test_malformed_reply_with_names_is_no_answer(value):
+    assert names_in({NAMES_KEY: value}) is None
