@@ -18,13 +18,13 @@ from volgraph.graph import host
 from volgraph.graph.healing import HealReport
 from volgraph.graph.status import Code, Impact, Problem, SpecWords, remedies_of
 from volgraph.graph.status.text import lines
-from volgraph.graph.status.tree import NodeStatus, below_filters, nodes_of
+from volgraph.graph.status.tree import NodeStatus, below_filters, nodes_of, with_served
 from volgraph.volspec.errors import printable
 from volgraph.volspec.reading import SCHEME
 
 from ..admin import admin_of, without_self_heal
 from ..admin.dry_run import as_dry_run
-from ..admin.health import Health, judge
+from ..admin.health import Health, is_tiered, judge
 from ..opening import entered
 from .common import describe, linked, report, run, spec_options_of
 
@@ -42,6 +42,17 @@ NOT_HEALABLE = {Code.OFFLINE, Code.MAY_BE_NEWER, Code.CERTIFICATE_EXPIRED, *BLOC
 def obstacles(health: Health) -> list[Problem]:
     """Return the findings that make it unsafe to stop a server."""
     return [each for each in health.findings if each.impact is not Impact.NOTICE or each.code in BLOCKING_NOTICES]
+
+
+def needs_scrub(tree: NodeStatus, has_healed: bool) -> bool:
+    """Return whether only a scrub ends the suspect state of a brick.
+
+    A heal suffices for one that has advised a scrub instead, unless a mirror above its own has to compare everything.
+    """
+    suspects = [node for node in with_served(tree) if node.has(Code.SUSPECT)]
+    have_marks = all(any(each.has(Code.UNSCRUBBED) for each in with_served(node)) for node in suspects)
+    is_left_to_upper_mirror = has_healed and any(map(is_tiered, with_served(tree)))
+    return bool(suspects) and (not have_marks or is_left_to_upper_mirror)
 
 
 def stop_warnings(tree: NodeStatus, where: str = "") -> Iterator[str]:
@@ -67,6 +78,7 @@ class HealthWait:
         self._outstanding: Sequence[Problem] = [self._problem("the first check has not finished")]
         self._heal_failures: Sequence[Problem] = ()
         self._healed = 0
+        self._has_healed = self._needs_scrub = False
         self._warnings: Sequence[str] = ()
 
     def run(self) -> int:
@@ -123,7 +135,7 @@ class HealthWait:
                 return False
             was_clean, left_conflicts = not codes, False
             if is_up and codes - NOT_HEALABLE:
-                result = await self._heal(verify=Code.SUSPECT in codes)
+                result = await self._heal(verify=self._needs_scrub)
                 # An offline replica may have the version that settles a conflict.
                 left_conflicts = bool(result.split_brain) and Code.OFFLINE not in codes
             await anyio.sleep(POLL_SECONDS)
@@ -135,6 +147,7 @@ class HealthWait:
             async with entered(own, self._connect_seconds, brief=True) as graph:
                 health = judge(await admin_of(graph).status(), self._spec)
                 self._outstanding, self._warnings = obstacles(health), list(stop_warnings(health.tree))
+                self._needs_scrub = needs_scrub(health.tree, self._has_healed)
         except OSError as error:
             self._outstanding = [Problem(Code.UNCHECKED, self._spec.name, describe(error), (*remedies_of(error),))]
             return False
@@ -150,7 +163,7 @@ class HealthWait:
         except OSError as error:
             self._heal_failures = [self._problem(f"the last heal failed: {describe(error)}")]
             return HealReport()
-        self._healed += len(result.healed)
+        self._healed, self._has_healed = self._healed + len(result.healed), True
         self._heal_failures = [
             self._problem(f"cannot heal {host.fsdecode(item.path or item.gfid.text)}: {item.reason}")
             for item in result.failed[:FAILURES_SHOWN]

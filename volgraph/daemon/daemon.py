@@ -29,7 +29,7 @@ from ..text import SpecWords
 from ..vfs.attr_ops import VolumeAttributes
 from ..vfs.staging import remove_abandoned
 from .events import EventHook, HealReporter, events_sent_to, log_back, log_down, log_lost, log_quarantine, log_up
-from .schedule import ScrubSchedule, healers_of, start_heal_triggers
+from .schedule import ScrubSchedule, follows_advice, healers_of, start_heal_triggers
 
 if TYPE_CHECKING:
     from .web import HealthPage
@@ -259,9 +259,10 @@ async def _keep(
     for node, healer in healers.items():
         if not healer.auto_heal:
             log.warning("%s does not heal automatically: its option self-heal-daemon is off", node.name)
-        if plan.verify_every is not None:
+        if plan.verify_every is not None or follows_advice(node, healer):
             afterwards = clean_up if node is [*healers][-1] else None  # it covers the whole volume
-            graph.tasks.start_daemon(ScrubSchedule(node, healer, plan.verify_every, plan.rate, afterwards).run())
+            every = math.inf if plan.verify_every is None else plan.verify_every
+            graph.tasks.start_daemon(ScrubSchedule(node, healer, every, plan.rate, afterwards).run())
     await heals.log_conflict_copies()
     await log_state_changes(graph, plan.spec, lambda: manager.status(_status(graph, healers)))
 
