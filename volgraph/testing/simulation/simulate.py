@@ -235,6 +235,7 @@ def simulate(
     async def main() -> None:
         async with anyio.create_task_group() as tasks:
             cluster = cluster_type(tree, seed, tasks)
+            cluster._hasten_checkpoints()
             if linearizable:
                 cluster.link_options = {"reconnect_interval": RECONNECT_SECONDS, **cluster.link_options}
             await cluster.start()
