@@ -3,6 +3,7 @@
 baseline         the state of a file when its replicas were last known to be equal
 descriptors      the process's reserve of file descriptors
 encryption       the format of encrypted contents, and its keys
+gfid_set         a compact set of gfids
 missed_changes   the journal of changes that a replica missed
 mountpoints      diagnosis of missing directories and unmounted disks
 parking          what a mirror with strict-writes needs from a brick

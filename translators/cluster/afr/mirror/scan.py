@@ -35,6 +35,7 @@ from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.transparency import look_through
 from volgraph.graph.walk import count_entries
 from volgraph.graph.xdata import PATH_KEY
+from volgraph.translators.common.gfid_set import GfidSet
 from volgraph.translators.common.parking import UNVERIFIED_INDEX_GFID
 from volgraph.translators.storage.changelog import (
     AFR_PREFIX,
@@ -46,7 +47,6 @@ from volgraph.translators.storage.changelog import (
 )
 
 from .changelog import ZEROS, Changelog, Update
-from .gfid_set import GfidSet
 from .listing import list_entries
 from .query import DEFINITE
 from .quorum import Copy, naming_full_replica

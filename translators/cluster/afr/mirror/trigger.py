@@ -14,9 +14,9 @@ from volgraph.graph import ROOT_LOC, Call, Gfid, Loc, State, Translator, childre
 from volgraph.graph._attrs import define, field
 from volgraph.graph.healing import HealReport
 from volgraph.graph.logs import best_effort, get_logger
+from volgraph.translators.common.gfid_set import GfidSet
 
 from .assembly import Assembly
-from .gfid_set import GfidSet
 
 log = get_logger("afr")
 

@@ -14,8 +14,8 @@ import attrs
 from volgraph.graph import Call, Gfid, children_first
 from volgraph.graph._attrs import define, field
 from volgraph.graph.logs import best_effort, get_logger, ignoring
+from volgraph.translators.common.gfid_set import GfidSet
 
-from ..gfid_set import GfidSet
 from ..replica_set import ReplicaSet
 from ..superblock import History, Root, Superblock
 

@@ -27,9 +27,9 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define, field
 from volgraph.graph.healing import HealItem, HealReport
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
+from volgraph.translators.common.gfid_set import GfidSet
 from volgraph.translators.storage.changelog import INDEX_FILTER_KEY
 
-from ..gfid_set import GfidSet
 from ..policy import Policy
 from ..replica_set import ReplicaSet
 from ..scan import INDICES, index_of

@@ -20,11 +20,14 @@ class GfidSet(MutableSet[Gfid]):
     __slots__ = ("_chunks", "_length", "_starts")
 
     def __init__(self, gfids: Iterable[Gfid] = ()) -> None:
+        self.clear()
+        self.update(gfids)
+
+    def clear(self) -> None:
         self._chunks: list[bytes] = [b""]
         self._starts: list[bytes] = [b""]
         """The lower bound of each chunk's range, in ascending order."""
         self._length = 0
-        self.update(gfids)
 
     def __len__(self) -> int:
         return self._length
