@@ -18,6 +18,7 @@ import time
 import attrs
 
 from tests.proofs.mutants.arbiters import ARBITERS
+from tests.proofs.mutants.batches import BATCHES
 from tests.proofs.mutants.bricks_and_protocol import BRICKS_AND_PROTOCOL
 from tests.proofs.mutants.client_crashes import CLIENT_CRASHES
 from tests.proofs.mutants.clocks_and_databases import CLOCKS_AND_DATABASES
@@ -27,6 +28,7 @@ from tests.proofs.mutants.edits import EDITS
 from tests.proofs.mutants.fencing import FENCING
 from tests.proofs.mutants.heals import HEALS
 from tests.proofs.mutants.locks import LOCKS
+from tests.proofs.mutants.marks import MARKS
 from tests.proofs.mutants.name_slices import NAME_SLICES
 from tests.proofs.mutants.offsite import OFFSITE
 from tests.proofs.mutants.out_of_band import OUT_OF_BAND_CHANGES
@@ -57,12 +59,14 @@ MUTANTS = tuple(
             *SUSPECTS,
             *READS,
             *LOCKS,
+            *MARKS,
             *BRICKS_AND_PROTOCOL,
             *OUT_OF_BAND_CHANGES,
             *EDITS,
             *OFFSITE,
             *SEVERAL_CLIENTS,
             *ARBITERS,
+            *BATCHES,
             *PUT,
             *RELAYS,
             *RESIZING,

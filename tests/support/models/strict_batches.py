@@ -8,15 +8,18 @@ import argparse
 import gc
 import sys
 from contextlib import contextmanager, nullcontext
+from pathlib import Path
 from unittest import mock
 
 import attrs
 
 from tests.support.models.strict_object import REPLICAS, SPOILED_MAJORITY, Disk, Model
-from tests.support.models.strict_object_search import Clause, exhaust, replay, two_terms, walk
+from tests.support.models.strict_object_search import Clause, exhaust, two_terms, walk
 from volgraph.translators.cluster.afr.strict import rules
 from volgraph.translators.cluster.afr.strict.rules import Action, Record, Step, plan_batch
 
+COUNTEREXAMPLES = Path(__file__).with_name("strict_batches_counterexamples.txt")
+"""A line `clause: schedule` for each clause, which CI replays. The option --record rewrites the file."""
 UNSYNCED = {f"{action.name.lower()}.": action for action in (Action.RESERVE, Action.FLAG, Action.STAMP)}
 """The requests that store a record without a sync."""
 BATCH = "batch"
@@ -156,7 +159,12 @@ def without(name, model):
 def counterexample(name):
     clause = CLAUSES[name]
     with without(name, clause.model) as model:
-        return replay(model, clause.schedule.split("; ")) if clause.schedule else exhaust(model, clause.allows)
+        return exhaust(model, clause.allows)
+
+
+def recorded_schedules():
+    lines = (line.partition(": ") for line in COUNTEREXAMPLES.read_text().splitlines())
+    return {name: schedule.split("; ") for name, _, schedule in lines}
 
 
 def main():
@@ -168,7 +176,11 @@ def main():
     parser.add_argument("--two-terms", action="store_true", help="lose no request, and have at most two terms in use")
     parser.add_argument("--walks", type=int, help="take random walks, in any interleaving")
     parser.add_argument("--without", nargs="*", choices=CLAUSES, metavar="CLAUSE", help="print counterexamples")
+    parser.add_argument("--record", action="store_true", help=f"search for all, and rewrite {COUNTEREXAMPLES.name}")
     options = vars(parser.parse_args())
+    if options.pop("record"):
+        COUNTEREXAMPLES.write_text("".join(f"{name}: {'; '.join(counterexample(name).schedule)}\n" for name in CLAUSES))
+        return False
     names, walks, allows = options.pop("without"), options.pop("walks"), two_terms if options.pop("two_terms") else None
     if names is not None:
         results = {name: counterexample(name) for name in names or CLAUSES}
