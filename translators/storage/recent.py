@@ -102,6 +102,8 @@ class RecentChanges:
         if not self.is_kept or gfid == ROOT_GFID:
             return False
         word, bit = _place(gfid)
+        if self._used.get(word, 0) & bit and (stored := self._stored) and stored.get(word, 0) & bit:
+            return False  # the usual case needs no lock, since no checkpoint removes a mark that is in use
         with self._changing:
             is_missing = self._stored is not None and not self._stored.get(word, 0) & bit
             bits = self._used.get(word, 0) | bit
