@@ -129,6 +129,7 @@ def checkpoints_while_a_pre_op_waits(real, durability, are_missing):
 def released_server_takes_over(real, marks, kept):
     real(marks, kept)
     marks._owner.sync()
+    marks.clear()
     marks._owner.keeps_marks = marks.is_kept = False
     marks._owner.record()
 
