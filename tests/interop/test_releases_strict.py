@@ -14,6 +14,7 @@ import anyio
 import pytest
 
 import volgraph
+from tests.support.cluster.batches import healed_in, recording_batches
 from tests.support.cluster.mode_specs import local_spec, mirror_volume
 from tests.support.gluster.volfiles import client_volume, volume
 from tests.support.lock_free_reads import counting_lock_free_reads
@@ -392,6 +393,23 @@ def test_heal_lists_a_directory_if_a_released_server_cannot_watch(releases, rele
     with MixedCluster(tmp_path, release=releases("0.4.0"), released=released) as servers:
         assert client_with_stale_directory(servers).heal().clean
     assert [{*os.listdir(each)} for each in tmp_path.glob("**/d")] == [{*NAMES}] * 3
+
+
+@pytest.mark.parametrize("released", [pytest.param("a", marks=pytest.mark.nightly), "c"])
+def test_heal_takes_no_batch_if_a_released_server_cannot_sync_all(releases, released, tmp_path):
+    with MixedCluster(tmp_path, release=releases("0.5.0"), released=released) as servers, recording_batches() as ended:
+        assert client_with_stale_directory(servers).heal().clean
+    assert not ended
+
+
+def test_released_client_writes_to_a_copy_that_a_batch_has_filled(releases, tmp_path):
+    with OldCluster(tmp_path, release=CURRENT) as servers, recording_batches() as ended:
+        assert (vol := client_with_stale_directory(servers)).heal().clean
+        assert healed_in(ended) > len(NAMES) / 2
+        spec = spec_reaching(servers, "bc", [*recommended_lines(), "self-heal-daemon off"])
+        releases("0.5.0").python(APPEND.replace("/file", f"/d/{NAMES[0]}"), spec)
+        assert vol.read_bytes(f"/d/{NAMES[0]}") == b"+"
+        assert len(vol.heal(verify=True).healed) == 1
 
 
 def test_old_servers_take_a_condition_only_through_a_mirror(releases, tmp_path):

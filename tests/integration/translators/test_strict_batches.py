@@ -18,6 +18,7 @@ from tests.support.cluster.mode_specs import local_spec
 from tests.support.cluster.strict_healing import new_stores, strict_volume
 from tests.support.simulation.silence import briefly, servers
 from volgraph.graph.runtime import syscalls
+from volgraph.graph.xdata import HostOwned
 from volgraph.testing import OK, short
 from volgraph.translators.cluster.afr.strict import batches
 from volgraph.translators.cluster.afr.strict.batches import BATCH_SECONDS, FILES_MIN, Batch
@@ -119,6 +120,13 @@ async def test_equal_unverified_copies_are_stamped_without_a_write(victims, ende
         assert (await s.vol.heal()).clean
         assert healed_in(ended) == FILES
         await s.assert_converged()
+
+
+async def test_source_is_a_replica_that_knows_the_owners(ended):
+    async with strict_volume(await with_new_disk()) as s:
+        s.afr.replicas.host_owned[0] = HostOwned.OWNER
+        await s.vol.heal(accept="c")
+    assert {healed.source for batch in ended for healed in batch.healed.values()} == {1}
 
 
 async def test_file_that_is_large_or_disputed_or_edited_is_left_to_the_ordinary_heal(ended):

@@ -106,4 +106,5 @@ async def sweep_interruptions(start, victims=VICTIMS, seeds=1, stride=1):
             await check_reads(stores, counts)
             counts["runs"] += 1
         if not has_more:
-            return +counts
+            break
+    return +counts

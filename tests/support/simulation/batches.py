@@ -106,7 +106,7 @@ class BatchRun(SlicedRun):
     async def _wait_for_batch(self):
         before = self.counts["batches"]
         with anyio.move_on_after(3):
-            while self.counts["batches"] == before:
+            while self.counts["batches"] == before:  # noqa: ASYNC110 (the counter has no event)
                 await anyio.sleep(0.002)
 
     async def episode(self, disaster):

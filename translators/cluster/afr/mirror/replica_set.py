@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence, Set
 from enum import IntEnum
 from typing import Any, Protocol
 
@@ -154,7 +154,7 @@ class Healer(Protocol):
     trouble: str
 
     async def heal(self, gfid: Gfid | None, full: bool) -> HealReport: ...
-    async def marked(self, indices: Sequence[str] = ..., on: Collection[int] | None = ...) -> set[Gfid] | None: ...
+    async def marked(self, indices: Sequence[str] = ..., on: Collection[int] | None = ...) -> Set[Gfid] | None: ...
     def wake(self) -> None: ...
     def wake_later(self) -> None: ...
 

@@ -5,7 +5,7 @@ One heal may enable another, so a sweep retries what is left until a pass makes 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Set
 from functools import partial
 from itertools import islice, product
 from typing import Protocol
@@ -54,8 +54,8 @@ class SweepHost(Protocol):
     too_many_edits: Collection[Gfid]
 
     async def candidates(self, full: bool) -> set[Gfid]: ...
-    async def healable(self, index_filter: bytes | None) -> set[Gfid]: ...
-    async def marked(self, indices: Sequence[str] = ...) -> set[Gfid] | None: ...
+    async def healable(self, index_filter: bytes | None) -> Set[Gfid]: ...
+    async def marked(self, indices: Sequence[str] = ...) -> Set[Gfid] | None: ...
     async def throttle(self, pace: Throttle, yields_turn: bool) -> None: ...
     async def yield_to_waiters(self) -> None: ...
     def publish(self, gfid: Gfid | None, compared: bool, report: HealReport) -> None: ...
@@ -142,7 +142,7 @@ class Sweep:
         edits = run.findings.edits
         self.daemon.too_many_edits = edits.files if edits.are_too_many(0) else ()
 
-    async def _marked_by_glusterfs(self) -> set[Gfid] | None:
+    async def _marked_by_glusterfs(self) -> Set[Gfid] | None:
         """Read the index again if a GlusterFS healer may be running.
 
         That healer fills a directory with empty files, sets their counters, and may leave them until its next crawl,
