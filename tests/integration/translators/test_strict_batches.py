@@ -123,10 +123,21 @@ async def test_equal_unverified_copies_are_stamped_without_a_write(victims, ende
 
 
 async def test_source_is_a_replica_that_knows_the_owners(ended):
-    async with strict_volume(await with_new_disk()) as s:
+    def with_owners_of_host(real, batch):
         s.afr.replicas.host_owned[0] = HostOwned.OWNER
-        await s.vol.heal(accept="c")
+        return real(batch)
+
+    async with strict_volume(await with_new_disk()) as s:
+        with wrapping(Batch, "run", with_owners_of_host)():
+            await s.vol.heal(accept="c")
     assert {healed.source for batch in ended for healed in batch.healed.values()} == {1}
+
+
+async def test_data_is_read_through_a_layer_that_may_change_it(ended):
+    async with strict_volume(await with_new_disk()) as s:
+        s.links["a"].watch(lambda _: OK)
+        await s.vol.heal(accept="c")
+        assert sum(moment.fop == "readv" for moment in s.links["a"].moments) == healed_in(ended) == FILES
 
 
 async def test_file_that_is_large_or_disputed_or_edited_is_left_to_the_ordinary_heal(ended):
@@ -216,6 +227,18 @@ async def test_batch_stamps_no_copy_whose_sync_has_failed_and_later_ones_continu
         assert healed_in(ended) >= 4 * FILES
         store.drop_caches()
         await s.assert_converged()
+
+
+async def test_sink_that_cannot_be_read_is_not_reported_as_healed(ended):
+    async with strict_volume() as s:
+        await write_files(s.vol)
+        await s.cut("c")
+        await write_files(s.vol, b"longer")
+        await s.cut("")
+        s.refuse("c", "rchecksum")
+        assert len((await s.vol.heal()).failed) == FILES
+        assert ended
+        assert not healed_in(ended)
 
 
 async def test_full_disk_is_reported_for_each_file_and_gets_few_batches(ended):

@@ -138,9 +138,9 @@ async def test_interrupted_scrub_resumes_at_cursor_and_wraps_around() -> None:
         gfids = sorted([(await bench.find(f"f{number}")).gfid for number in range(4)])
         afr = afr_of(bench)
         await afr.replicas.root(0).store(scrub_cursor=gfids[1])
-        assert (await ScrubCursor(afr, Call()).in_turn(gfids)) == [*gfids[2:], *gfids[:2]]
+        assert [*await ScrubCursor(afr, Call()).in_turn(gfids)] == [*gfids[2:], *gfids[:2]]
         assert (await afr.heal(full=True)).clean
-        assert (await ScrubCursor(afr, Call()).in_turn(gfids)) == gfids
+        assert [*await ScrubCursor(afr, Call()).in_turn(gfids)] == gfids
 
 
 async def test_scrub_compares_checksums_without_taking_inode_locks() -> None:

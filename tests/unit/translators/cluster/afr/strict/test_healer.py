@@ -1,17 +1,21 @@
 """The healer and the status of a mirror with `strict-writes`."""
 
 import errno
+from functools import partial
 
 import anyio
 import pytest
 
 from tests.support.cluster.shared_mirror import shared_mirror
 from tests.support.cluster.strict_healing import change, new_stores, populate, strict_volume
+from tests.support.storage.parking import STRICT
+from volgraph.graph import ROOT_GFID, Loc
 from volgraph.graph.admin import Membership, SelfHealing, find
 from volgraph.graph.healing import HealRequest
+from volgraph.graph.helpers import entries_of
 from volgraph.translators import Afr, Memory
 from volgraph.translators.cluster.afr.default.heal.context import HealContext
-from volgraph.translators.cluster.afr.strict import healer
+from volgraph.translators.cluster.afr.strict import healer, sweep
 from volgraph.translators.cluster.afr.strict.recovery import Recovery
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -240,3 +244,18 @@ async def test_slow_scheduled_scrub_does_not_delay_a_heal():
             assert s.tree("c") == s.tree("a")
             assert (await s.vol.health()).progress
         await s.assert_converged()
+
+
+@pytest.mark.parametrize("is_order_equal", [True, False])
+async def test_one_sweep_destroys_more_than_it_lists_at_a_time(is_order_equal, monkeypatch):
+    monkeypatch.setattr(sweep, "LISTED_MAX", 4)
+    monkeypatch.setattr(sweep, "entries_of", partial(entries_of, page_bytes=1))
+    async with strict_volume() as s:
+        names = [b"%d" % number for number in range(20)]
+        for name in names:
+            await s.vol.write_bytes(b"/" + name, b"")
+        for replica, brick in s.bricks.items():
+            for name in names if is_order_equal or replica != "c" else reversed(names):
+                await brick.unlink(STRICT, Loc(parent=ROOT_GFID, name=name))
+        assert await s.afr.healer.sweeper.sweep() == len(names)
+        assert not await s.afr.healer.sweeper.parked()
