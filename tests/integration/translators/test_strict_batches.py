@@ -311,7 +311,7 @@ async def test_batch_ends_and_unlocks_after_its_heal_is_cancelled(ended):
 
 
 @pytest.mark.parametrize("start", STARTS)
-@pytest.mark.parametrize("sweep", [{"victims": ["ac", "abc"], "stride": 3}, nightly({"seeds": 2}, id="all")])
+@pytest.mark.parametrize("sweep", [{"victims": ["ac", "abc"], "stride": 3}, nightly({}, id="all")])
 async def test_interrupted_batch_and_power_loss_give_no_wrong_read(start, sweep):
     counts = await sweep_interruptions(start, **sweep)
     assert counts["runs"] > 20

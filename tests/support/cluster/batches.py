@@ -96,12 +96,12 @@ async def check_reads(stores, counts):
         counts["wrong"] += any({path: s.tree(name)[path] for path in CONTENTS} != CONTENTS for name in stores)
 
 
-async def sweep_interruptions(start, victims=VICTIMS, seeds=1, stride=1):
+async def sweep_interruptions(start, victims=VICTIMS, stride=1):
     """Return the outcomes of the reads after each `stride`-th interruption. None may be wrong, failed or unhealed."""
     initial, counts = await stores_after(start), Counter()
     for requests in itertools.count(0, stride):
-        for names, seed in itertools.product(victims, range(seeds)):
-            stores, rng = deepcopy(initial), random.Random(f"{requests}/{names}/{seed}")
+        for names in victims:
+            stores, rng = deepcopy(initial), random.Random(f"{requests}/{names}")
             has_more = await stop_batch(stores, start, requests, names, rng)
             await check_reads(stores, counts)
             counts["runs"] += 1
