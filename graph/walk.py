@@ -8,6 +8,7 @@ import posixpath
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
+from functools import partial
 from itertools import product
 from typing import TypeAlias
 
@@ -186,6 +187,7 @@ async def listing(
     directory: Gfid,
     on_error: Callable[[OSError], object] | None = None,
     limit: float = math.inf,
+    _keep: Callable[[Entry], bool] | None = None,
 ) -> dict[bytes, Iatt]:
     """List a directory with attributes.
 
@@ -194,7 +196,7 @@ async def listing(
     `limit` is as for `entries_of`.
     """
     found = dict[bytes, Iatt]()
-    for entry in await entries_of(node, call, directory, attributes=True, limit=limit):
+    for entry in await entries_of(node, call, directory, attributes=True, limit=limit, _keep=_keep):
         if entry.iatt is None:
             await checkpoint()
         try:
@@ -214,7 +216,11 @@ Tolerated: TypeAlias = Collection[int] | None
 
 
 async def entries_below(
-    node: Translator, directory: Gfid, tolerated: Tolerated = None, limit: float = math.inf
+    node: Translator,
+    directory: Gfid,
+    tolerated: Tolerated = None,
+    limit: float = math.inf,
+    _keep: Callable[[Entry], bool] | None = None,
 ) -> dict[bytes, Iatt]:
     """Merge a directory's entries from all replicas below a node. The first replica that has a name wins."""
 
@@ -227,7 +233,7 @@ async def entries_below(
     for replica in copies_below(node):
         if replica.state is State.UP:
             try:
-                found = await listing(replica, Call(), directory, skip, limit) | found
+                found = await listing(replica, Call(), directory, skip, limit, _keep) | found
             except OSError as error:
                 skip(error)
     return found
@@ -239,6 +245,7 @@ async def visit_tree(
     top: Gfid = ROOT_GFID,
     tolerated: Tolerated = None,
     limit: float = math.inf,
+    _keep: Callable[[Entry], bool] | None = None,
 ) -> None:
     """Call `visit` with the path and iatt of each object below `top`, one replica after the other.
 
@@ -249,7 +256,7 @@ async def visit_tree(
         todo, left = [(top, b"/")], limit
         while todo and left > 0:
             directory, above = todo.pop()
-            entries = await entries_below(replica, directory, tolerated, left)
+            entries = await entries_below(replica, directory, tolerated, left, _keep)
             left -= len(entries) + ENTRIES_PER_REQUEST
             for name, iatt in entries.items():
                 path = posixpath.join(above, name)
@@ -272,8 +279,14 @@ async def paths_of(
         return bool(missing)
 
     if missing:
-        await visit_tree(node, visit, tolerated=tolerated, limit=limit)
+        keep = partial(_may_lead_to, missing) if limit == math.inf else None  # a limit counts all entries
+        await visit_tree(node, visit, tolerated=tolerated, limit=limit, _keep=keep)
     return found
+
+
+def _may_lead_to(wanted: Collection[Gfid], entry: Entry) -> bool:
+    """Return whether a search needs an entry. A directory may be huge, so it keeps no other."""
+    return entry.iatt is None or entry.iatt.is_dir or entry.iatt.gfid in wanted
 
 
 async def fill_paths(node: Translator, report: HealReport, tolerated: Tolerated = None) -> HealReport:
@@ -314,7 +327,7 @@ async def _paths_in(node: Translator, directories: Mapping[Gfid, bytes | None], 
     for replica, (gfid, path) in product(copies_below(node), sorted(paths.items())):
         if not missing:
             break
-        for name, iatt in (await entries_below(replica, gfid)).items():
+        for name, iatt in (await entries_below(replica, gfid, _keep=partial(_may_lead_to, missing))).items():
             if iatt.gfid in missing:
                 missing.remove(iatt.gfid)
                 paths[iatt.gfid] = posixpath.join(path, name)

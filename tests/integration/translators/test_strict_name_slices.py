@@ -12,10 +12,11 @@ import pytest
 import volgraph
 from tests.support.cluster.strict_healing import strict_volume
 from tests.support.simulation.silence import servers
-from volgraph.graph import Call, Loc, Translator
+from volgraph.graph import Call, Loc, Translator, helpers, walk
 from volgraph.testing import OK
 from volgraph.translators import Afr, Memory, Posix
 from volgraph.translators.base import Files
+from volgraph.translators.cluster.afr.mirror import listing
 from volgraph.translators.cluster.afr.strict import copying, name_slices, slices, transaction
 from volgraph.translators.cluster.afr.strict.holds import Hold
 from volgraph.translators.storage.memory.inode import Inode
@@ -250,6 +251,25 @@ async def test_layer_that_overrides_lookup_gets_no_poll(examined):
         await fill(vol)
         assert (await vol.heal(verify=True)).clean
     assert examined == [FILES] * 3
+
+
+async def test_scrub_keeps_no_attributes_of_a_whole_directory(monkeypatch):
+    kept, entries_of = [], helpers.entries_of
+
+    async def counted(*args, **options):
+        kept.append(len(entries := await entries_of(*args, **options)))
+        return entries
+
+    for module in copying, listing, walk:
+        monkeypatch.setattr(module, "entries_of", counted)
+    async with strict_volume() as s:
+        await fill(s.vol)
+        await s.cut("c")
+        await fill(s.vol, ["missed"])
+        await s.cut("")
+        kept.clear()
+        assert {item.path for item in (await s.vol.heal(verify=True)).healed} == {b"/d", b"/d/missed"}
+    assert max(kept) == 1
 
 
 # --- beside a writer, over servers ------------------------------------------------------------------------------------

@@ -6,7 +6,9 @@ import pytest
 
 from tests.proofs.power_loss.marks import DAMAGED_AND_VERIFIED, lose_power
 from tests.support.cases import nightly
+from tests.support.simulation.batches import run_batches
 from tests.support.simulation.marks import DAMAGED, auditing_marks, run_audited, small_marks
+from tests.support.simulation.name_slices import run_name_slices
 from tests.support.simulation.slices import run_slices
 from tests.support.storage.bricks import in_both_modes
 from volgraph.testing import brick, node, simulate
@@ -42,10 +44,11 @@ def test_every_fourth_simulation_has_frequent_checkpoints(seed, is_hastened):
 
 
 @pytest.mark.nightly
-def test_verified_copies_beside_heals_in_slices_are_intact():
+@pytest.mark.parametrize(("run", "seeds"), [(run_slices, 8), (run_name_slices, 6), (run_batches, 4)])
+def test_verified_copies_beside_heals_are_intact(run, seeds):
     with small_marks(), auditing_marks() as counts:
-        for seed in range(8):
-            run_slices(seed)
+        for seed in range(seeds):
+            run(seed)
 
     assert counts["checkpoints"]
     assert not counts[DAMAGED]

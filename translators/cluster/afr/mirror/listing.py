@@ -52,14 +52,15 @@ async def list_entries(
     gfid: Gfid,
     needs_all: bool = False,
     on_error: Callable[[OSError], None] | None = None,
+    keep: Callable[[Entry], bool] | None = None,
 ) -> list[Entry]:
     """Return all entries of a directory, with their attributes and the xdata that `call` requests.
 
     The attributes are None for an object that has no gfid yet. Unless the caller `needs_all`, they are also None for
     one that is removed out of band meanwhile, and for a damaged or unusable one. Any other error of an entry is
-    raised, or passed to `on_error` if that is given.
+    raised, or passed to `on_error` if that is given. `keep` filters the entries as they are listed, to save memory.
     """
-    entries = await entries_of(child, call, gfid, attributes=True)
+    entries = await entries_of(child, call, gfid, attributes=True, _keep=keep)
     tolerated = (errno.ENODATA,) if needs_all else (errno.ENODATA, errno.ENOENT, *DAMAGED, *UNUSABLE)
     for entry in entries:
         if entry.iatt is None:

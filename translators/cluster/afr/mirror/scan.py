@@ -136,6 +136,7 @@ class TreeWalk:
     _needs_all: bool
     _waiting: deque[Gfid]
     _seen: GfidSet
+    _keep: Callable[[Entry], bool] | None = None
     _last: Directory | None = None
 
     def __aiter__(self) -> TreeWalk:
@@ -162,7 +163,7 @@ class TreeWalk:
         for child in children:
             try:
                 with naming_full_replica(child.name):  # a listing creates handles for objects added out of band
-                    listings[child] = await list_entries(child, self._call, gfid, self._needs_all)
+                    listings[child] = await list_entries(child, self._call, gfid, self._needs_all, keep=self._keep)
             except OSError as error:
                 if error.errno in (*ABSENT, errno.ENOTDIR):
                     listings[child] = []
@@ -186,6 +187,21 @@ def walk(
     The entries carry the xdata that `call` requests.
     """
     return TreeWalk(children, call, skips, needs_all, deque([top]), GfidSet([top]))
+
+
+async def collect_objects(children: Children, call: Call, skips: Skips, found: GfidSet) -> None:
+    """Add the objects of a `walk` to `found`. A directory may be huge, so the entries of files are not kept."""
+
+    def keep(entry: Entry) -> bool:
+        if entry.iatt is None or entry.iatt.is_dir:
+            return True
+        if entry.iatt.gfid not in found:
+            found.add(entry.iatt.gfid)
+            count_entries()
+        return False
+
+    async for directory in TreeWalk(children, call, skips, False, deque([ROOT_GFID]), GfidSet([ROOT_GFID]), keep):
+        found.update(iatt.gfid for iatt in directory.objects)
 
 
 # --- heal indices -----------------------------------------------------------------------------------------------------
