@@ -2,7 +2,7 @@
 
 import errno
 import os
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from itertools import count
 
 import anyio
@@ -113,6 +113,24 @@ async def test_interrupted_directory_is_settled_before_a_stale_copy_is_healed(ex
             await s.afr.rest()
         await s.cut("")
         assert (await s.vol.heal()).clean
+        assert max(examined) == 1
+        await s.assert_converged()
+
+
+@pytest.mark.parametrize("source", ["a", "b"])
+async def test_interrupted_move_out_of_a_large_directory_leaves_one_name(examined, source):
+    async with strict_volume(read_subvolume=source) as s:
+        await fill(s.vol)
+        await s.vol.mkdir("/e")
+        await s.afr.rest()
+        for name in "bc":
+            s.refuse(name, "rename")
+        with suppress(OSError):
+            await s.vol.rename(f"/d/{NAMES[0]}", "/e/moved")
+        for name in "bc":
+            s.links[name].watch(None)
+        await s.vol.heal()
+        assert (f"/d/{NAMES[0]}" in s.tree("a")) != ("/e/moved" in s.tree("a"))
         assert max(examined) == 1
         await s.assert_converged()
 
