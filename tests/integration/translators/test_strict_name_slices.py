@@ -195,6 +195,33 @@ async def test_scrub_restores_a_directory_that_was_emptied_on_one_brick_in_slice
         await s.assert_converged()
 
 
+async def test_copy_that_an_interrupted_scrub_has_outvoted_is_not_stamped_without_a_listing():
+    async with strict_volume() as s:
+        await fill(s.vol)
+        await Files(s.bricks["b"], Call(pid=-1)).unlink(f"/d/{NAMES[3]}")
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(name_slices, "Restart", OSError(errno.EIO, "the scrub dies"))
+            assert (await heal_directory(s.afr, s.bricks["a"], verify=True)).failed
+        await s.cut("a")
+        await fill(s.vol, ["new"])
+        assert s.tree("b").keys() == s.tree("c").keys() > {f"/d/{NAMES[3]}"}
+
+
+async def test_move_between_directories_that_are_stale_on_different_replicas_recovers_the_small_one(examined):
+    async with strict_volume() as s:
+        await fill(s.vol)
+        await fill(s.vol, ["moved"], "/e")
+        for offline, directory in ("c", "/d"), ("a", "/e"):
+            await s.cut(offline)
+            await s.vol.mknod(f"{directory}/missed", 0o100644)
+            await s.cut("")
+        examined.clear()
+        await s.vol.rename("/e/moved", "/d/moved")
+        assert not examined
+        await s.vol.heal()
+        await s.assert_converged()
+
+
 async def test_scrub_leaves_three_versions_of_a_directory_to_the_operator():
     async with strict_volume() as s:
         await fill(s.vol)
