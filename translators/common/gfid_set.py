@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator, MutableSet
+from collections.abc import Callable, Iterable, Iterator, MutableSet
+from itertools import islice
 
 from volgraph.graph import Gfid
+from volgraph.graph.runtime.tasks import checkpoint
 
 GFID_BYTES = 16
 CHUNK_BYTES_MAX = 256 * GFID_BYTES
+STEP_GFIDS = 4096
+"""A few milliseconds of work."""
 
 
 class GfidSet(MutableSet[Gfid]):
@@ -97,6 +101,21 @@ class GfidSet(MutableSet[Gfid]):
         while offset > 0 and offset % GFID_BYTES:  # the match spans two members
             offset = chunk.find(gfid, offset + 1)
         return number, offset
+
+
+async def in_steps(work: Callable[[list[Gfid]], object], gfids: Iterable[Gfid]) -> None:
+    """Call `work` with all gfids, in parts between which other tasks run. A healer may share its event loop."""
+    left = iter(gfids)
+    while part := [*islice(left, STEP_GFIDS)]:
+        work(part)
+        if len(part) == STEP_GFIDS:
+            await checkpoint()
+
+
+async def selected(gfids: Iterable[Gfid], is_wanted: Callable[[Gfid], bool]) -> GfidSet:
+    found = GfidSet()
+    await in_steps(lambda part: found.update(filter(is_wanted, part)), gfids)
+    return found
 
 
 def _unpacked(chunk: bytes) -> list[bytes]:

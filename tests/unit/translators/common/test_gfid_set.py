@@ -3,6 +3,8 @@
 import random
 import tracemalloc
 
+import anyio
+import anyio.lowlevel
 import pytest
 
 from volgraph.graph import Gfid
@@ -40,3 +42,21 @@ def test_member_takes_under_twenty_bytes():
         assert tracemalloc.get_traced_memory()[0] < 20 * len(gfids)
     finally:
         tracemalloc.stop()
+
+
+@pytest.mark.anyio
+async def test_other_tasks_run_while_a_long_selection_is_made(monkeypatch):
+    monkeypatch.setattr(gfid_set, "STEP_GFIDS", 10)
+    gfids, seen, progress = [Gfid(number.to_bytes(16, "big")) for number in range(95)], [], set()
+
+    async def observe():
+        while True:
+            progress.add(len(seen))
+            await anyio.lowlevel.checkpoint()
+
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(observe)
+        found = await gfid_set.selected(gfids, lambda gfid: seen.append(gfid) or gfid[15] % 2)
+        tasks.cancel_scope.cancel()
+    assert [*found] == gfids[1::2]
+    assert len(progress) >= 5

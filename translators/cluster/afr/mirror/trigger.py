@@ -14,7 +14,7 @@ from volgraph.graph import ROOT_LOC, Call, Gfid, Loc, State, Translator, childre
 from volgraph.graph._attrs import define, field
 from volgraph.graph.healing import HealReport
 from volgraph.graph.logs import best_effort, get_logger
-from volgraph.translators.common.gfid_set import GfidSet
+from volgraph.translators.common.gfid_set import GfidSet, in_steps, selected
 
 from .assembly import Assembly
 
@@ -103,11 +103,10 @@ class HealTrigger:
         self._left = {gfid for gfid in self._left if gfid in marked or gfid in self._no_space}
         self._woken = {at: woken for at, woken in self._woken.items() if now - at < AGAIN_SECONDS}
         # An object may be dirty because it is being changed right now. Count only those seen in two polls.
-        stale = GfidSet(marked)
-        stale.difference_update(gfid for gfid in marked if gfid not in before or gfid in self._left)
-        for woken in self._woken.values():
-            woken.difference_update(gfid for gfid in woken if gfid not in marked)
-            stale.difference_update(woken)
+        stale = await selected(marked, lambda gfid: gfid in before and gfid not in self._left)
+        for woken in [*self._woken.values()]:
+            await in_steps(woken.difference_update, await selected(woken, lambda gfid: gfid not in marked))
+            await in_steps(stale.difference_update, woken)
         return marked, stale
 
     async def _recheck_entry_conflicts(self) -> None:
