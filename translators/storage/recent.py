@@ -55,7 +55,8 @@ def uses_marks(root_xattrs: Mapping[str, bytes]) -> bool:
 def scrub_notice(brick: str) -> Problem:
     """A machine that is reverted to a snapshot looks as if it had lost power, but its marks are outdated too."""
     fact = f"{brick} has not been scrubbed since it lost power; if it was reverted to a snapshot, it may be out of date"
-    return Problem(Code.UNSCRUBBED, brick, fact, (Remedy.run("to compare all files", "scrub"),), Impact.NOTICE)
+    remedy = Remedy.run("to compare all files, with all replicas online", "scrub")
+    return Problem(Code.UNSCRUBBED, brick, fact, (remedy,), Impact.NOTICE)
 
 
 class RecentChanges:

@@ -64,6 +64,8 @@ def stop_warnings(tree: NodeStatus, where: str = "") -> Iterator[str]:
             if child.name in (node.required or ()):
                 replica = f"{child.name} ({server})" if (server := below_filters(child).server) else child.name
                 yield f"do not stop replica {replica}: {node.name}{where} would lose its quorum or access to files"
+        if node.has(Code.UNSCRUBBED):
+            yield f"{node.name}{where} has lost power; if it was reverted to a snapshot, scrub before you stop a server"
         if node.behind is not None:
             yield from stop_warnings(node.behind, f" at the server of {node.name}")
 

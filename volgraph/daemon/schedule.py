@@ -52,6 +52,10 @@ def log_scrub(mirror: str, report: HealReport) -> None:
     log_event(logging.INFO, text, "verified", mirror=mirror, healed=str(healed), conflicts=str(conflicts))
 
 
+def log_advised_scrub(mirror: str) -> None:
+    log.info("%s: starting a scrub, because a replica has lost power since the last one", mirror)
+
+
 def log_failed_scrub(mirror: str, error: OSError) -> None:
     log.warning("%s: the scrub failed and will be retried: %s", mirror, error)
 
@@ -69,9 +73,11 @@ def follows_advice(node: Translator, mirror: SelfHealing) -> bool:
 class ScrubAdvice:
     """When to follow the advice of bricks to scrub."""
 
+    is_given: bool = field(init=False, default=False)
     _followed_at: float = field(init=False, default=-math.inf)
 
     def is_due(self, is_given: bool, now: float) -> bool:
+        self.is_given = is_given
         if not is_given:
             self._followed_at = -math.inf
         return is_given and now - self._followed_at >= ADVICE_RETRY_SECONDS
@@ -192,6 +198,8 @@ class ScrubSchedule:
             try:
                 if await lease.renew() and await self._seconds_left() <= 0:  # the last holder may have just finished
                     tasks.start_soon(hold)
+                    if self._advice.is_given:
+                        log_advised_scrub(self.node.name)
                     report = await self.mirror.heal(HealRequest(verify=True, rate=self.rate, background=True))
             except OSError as error:
                 log_failed_scrub(self.node.name, error)

@@ -41,7 +41,16 @@ from .events import (
     log_quarantine,
     log_up,
 )
-from .schedule import SCRUB_RETRY_SECONDS, ScrubAdvice, advises_scrub, log_failed_scrub, log_scrub
+from .schedule import (
+    SCRUB_RETRY_SECONDS,
+    ScrubAdvice,
+    advises_scrub,
+    follows_advice,
+    healers_of,
+    log_advised_scrub,
+    log_failed_scrub,
+    log_scrub,
+)
 
 log = get_logger()
 
@@ -158,10 +167,13 @@ class Standby:
             health = await self.health()
             mirrors = [node for node in nodes_of(health.tree) if node.is_mirror]
             is_due = max(health.compared_at or 0.0, self._scrubbed_at) + every <= clock.time_ns() / 1e9
-            is_advised = advice.is_due(advises_scrub(health.tree), clock.monotonic())
+            follows = any(follows_advice(*each) for each in healers_of(self.graph).items())
+            is_advised = advice.is_due(follows and advises_scrub(health.tree), clock.monotonic())
             is_wanted = is_due or (is_advised and health.progress is None)  # otherwise the owner may be scrubbing
             if is_wanted and mirrors and all(node.is_active for node in nodes_of(health.tree)):
                 default_rate = None if is_due else ADVISED_RATE
+                if not is_due:
+                    log_advised_scrub(mirrors[0].name)
                 try:
                     report = await self._admin.heal(verify=True, rate=rate if rate < math.inf else default_rate)
                     log_scrub(mirrors[0].name, report)

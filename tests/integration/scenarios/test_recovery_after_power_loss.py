@@ -22,6 +22,7 @@ from tests.support.commands import command
 from tests.support.daemon.kept_mirror import served_mirror
 from tests.support.gluster.volfiles import volume
 from tests.support.mirror_kinds import RECOMMENDED
+from tests.support.simulation.silence import servers
 from tests.support.waiting import HANG_SECONDS
 from volgraph.daemon import schedule
 from volgraph.daemon.events import event_fields
@@ -30,7 +31,7 @@ from volgraph.graph import Graph
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import Code, SpecWords
 from volgraph.testing import run
-from volgraph.translators import Memory
+from volgraph.translators import Afr, Memory
 from volgraph.translators.cluster.afr.mirror.heal.throttle import ScrubThrottle
 from volgraph.translators.cluster.afr.strict import healer
 
@@ -86,7 +87,9 @@ def test_until_healthy_only_heals_and_status_advises_a_scrub(tmp_path):
     rotten.write_bytes(b"rot")  # only a scrub finds this
     os.utime(rotten, ns=(before.st_atime_ns, before.st_mtime_ns))
 
-    assert command("heal", "--until-healthy", "60", spec).returncode == 0
+    healed = command("heal", "--until-healthy", "60", spec)
+    assert healed.returncode == 0
+    assert "scrub before you stop a server" in healed.stdout + healed.stderr
     assert [(tmp_path / "c/d1/f1").read_bytes(), rotten.read_bytes()] == [b"new", b"rot"]
     status = command("status", spec)
     assert status.returncode == 0
@@ -174,7 +177,8 @@ def test_running_keeper_scrubs_once_and_throttled_after_a_power_loss(caplog, is_
     assert rest.called
 
 
-def test_standby_has_the_owner_scrub_at_a_limited_rate():
+@pytest.mark.parametrize("heals", [True, False])
+def test_standby_has_the_owner_scrub_at_a_limited_rate_unless_heals_are_off(heals):
     async def main():
         async with strict_volume() as s:
             await populate(s.vol)
@@ -189,10 +193,10 @@ def test_standby_has_the_owner_scrub_at_a_limited_rate():
 
             owner = mock.Mock(heal=mock.AsyncMock(side_effect=s.vol.heal))
             with mock.patch.multiple(Standby, health=health, _admin=owner), anyio.move_on_after(600):
-                async with Graph(Memory("m")) as graph:
+                async with Graph(Afr.recommended("m", [*map(Memory, "abc")], self_heal_daemon=heals)) as graph:
                     await Standby(graph, SpecWords("m.vol")).scrub(float("inf"), float("inf"))
-            owner.heal.assert_awaited_once_with(verify=True, rate=ADVISED_RATE)
-            assert await codes(s.vol) == ("healthy", set())
+            assert owner.heal.await_args_list == [mock.call(verify=True, rate=ADVISED_RATE)] * heals
+            assert await codes(s.vol) == ("healthy", set() if heals else {Code.UNSCRUBBED})
 
     run(main, seed=1)
 
@@ -223,3 +227,38 @@ def test_incomplete_scrub_does_not_end_the_advice(obstacle):
             assert Code.UNSCRUBBED in await s.codes()
 
     run(main, seed=1)
+
+
+@pytest.mark.parametrize("others", [0, 150], ids=["small", "large"])
+def test_outage_before_the_scrub_of_a_reverted_brick_records_a_tie_and_keeps_the_new_file(others):
+    async def main():
+        async with servers() as cluster:
+            vol, bricks = await cluster.client(), cluster.bricks
+            await vol.mkdir("/d")
+            for name in "old", "older", *map(str, range(others)):
+                await vol.write_bytes(f"/d/{name}", b"old")
+            await anyio.sleep(15)
+            unmark(bricks["c"])
+            taken = snapshot(bricks["c"])
+            await vol.unlink("/d/old")
+            await vol.unlink("/d/older")
+            await vol.put("/d/new", b"synced")
+            await anyio.sleep(15)
+            revert(bricks["c"], taken)
+            await anyio.sleep(15)
+            await vol.heal()
+            bricks["a"].crash()
+            await anyio.sleep(2)
+            await vol.put("/d/other", b"x")
+            bricks["a"].restart()
+            await anyio.sleep(15)
+
+            assert [item.path for item in (await vol.heal(verify=True)).split_brain] == [b"/d"]
+            assert (await vol.health()).verdict != "healthy"
+            assert bricks["b"].image()["/d/new"].content == b"synced"
+            await vol.heal("/d", resolve="source=b", discard=True)
+            assert (await vol.heal(verify=True)).clean
+            assert await vol.read_bytes("/d/new") == b"synced"
+            assert not await vol.exists("/d/old")
+
+    run(main, 0)
