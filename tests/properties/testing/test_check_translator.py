@@ -100,6 +100,22 @@ def test_replica_stage_is_skipped_without_required_capability(capability):
     assert capability.name in check_translator(over(Limited), replay="leg").left_out["leg"]
 
 
+def test_summary_names_a_plugin_that_turns_off_if_version():
+    class Undeclared(Translator):
+        async def rename(self, call, old, new):
+            return await self.child.rename(call, old, new)
+
+    class Declared(Undeclared):
+        def features(self, inherited):
+            return inherited.only("conditional_rename")
+
+    replay = "contracts: conditional_rename_replaces_only_the_expected_file"
+    off, on = (str(check_translator(over(cls), replay=replay)) for cls in (Undeclared, Declared))
+
+    assert all(words in off for words in ("Undeclared", "if_version", 'inherited.only("conditional_rename")'))
+    assert on == "contracts: 1 contracts passed"
+
+
 def test_lost_capability_is_not_compared_with_a_directory():
     class NoLinks(Translator):
         loses = frozenset({Capability.HARD_LINKS})

@@ -84,6 +84,23 @@ def test_overriding_fop_masks_fast_paths_that_bypass_it(fop, lost):
         assert features_of(node).only() == Features(**FACTS)
 
 
+@pytest.mark.parametrize("offers", [False, True])
+@pytest.mark.parametrize("names", [(), ("resolve",), ("all",)])
+def test_only_keeps_conditional_rename_whether_or_not_it_is_named(names, offers):
+    inherited = ALL._replace(conditional_rename=offers)
+
+    assert inherited.only("conditional_rename", *names) == inherited.only(*names)
+    assert inherited.only(*names).conditional_rename is offers
+
+
+def test_conditional_rename_is_suggested_by_only_but_cannot_be_disabled():
+    with pytest.raises(OSError, match="conditional_rename"):
+        ALL.only("conditional")
+    with pytest.raises(OSError) as caught:
+        fast_paths("conditional_rename")
+    assert caught.value.errno == errno.EINVAL
+
+
 def test_mixin_after_class_that_declares_features_masks_them():
     class OptsIn(Translator):
         def features(self, inherited):

@@ -18,7 +18,21 @@ from tests.support.mirrors import memory_mirror, recommended_memory_mirror
 from tests.support.put_scenes import ACL, DAY, read
 from volgraph import Translator, VersionConflictError, nothing_changed
 from volgraph.graph import ROOT_GFID, Call, Loc
-from volgraph.translators import DelayGen, Distribute, Memory, Shard, Trace, Trash, Unify, Utime, WriteBehind
+from volgraph.testing import SimNetwork, simulated
+from volgraph.translators import (
+    Afr,
+    Client,
+    DelayGen,
+    Distribute,
+    Memory,
+    Server,
+    Shard,
+    Trace,
+    Trash,
+    Unify,
+    Utime,
+    WriteBehind,
+)
 from volgraph.translators.storage import permissions as acl
 from volgraph.vfs.staging import staged_name
 
@@ -217,6 +231,11 @@ class Forwarding(Opaque):
         return inherited
 
 
+class Declared(Opaque):
+    def features(self, inherited):
+        return inherited.only("conditional_rename")
+
+
 class DropsXdata(Translator):
     def features(self, inherited):
         return inherited
@@ -226,7 +245,7 @@ class DropsXdata(Translator):
 
 
 @pytest.mark.parametrize(
-    "kind", [Translator, Forwarding, DelayGen, Distribute, Shard, Trace, Trash, Utime, WriteBehind]
+    "kind", [Translator, Forwarding, Declared, DelayGen, Distribute, Shard, Trace, Trash, Utime, WriteBehind]
 )
 async def test_one_of_two_concurrent_writers_wins(kind):
     async def attempt(data, expected):
@@ -287,6 +306,88 @@ async def test_stack_that_cannot_check_refuses_only_conditions(stack):
             await vol.put("/f", unread(), if_version=version)
         assert (caught.value.errno, nothing_changed(caught.value)) == (errno.EOPNOTSUPP, True)
         assert await names(vol) == ["f"]
+
+
+DECLARATION = 'return inherited.only("conditional_rename")'
+
+
+async def refusal_of(top, **options):
+    async with volgraph.open(top, **options) as vol:
+        with pytest.raises(OSError) as caught:
+            await vol.put("/f", unread(), if_version=None)
+    assert caught.value.errno == errno.EOPNOTSUPP
+    return caught.value.strerror
+
+
+def culprit(child=None):
+    return Opaque("culprit", [child or recommended_memory_mirror()])
+
+
+PLUGIN_IN_THE_WAY = {
+    "above a strict mirror": culprit,
+    "above a brick": lambda: culprit(Memory("a")),
+    "between filters": lambda: Declared("upper", [Trash("trash", [culprit(Declared("lower", [Memory("a")]))])]),
+    "in a pool": lambda: Unify("pool", [Memory("disk"), culprit()], namespace=Memory("names")),
+    "above a namespace": lambda: Unify("pool", [Memory("disk")], namespace=culprit()),
+}
+NO_STRICT_MIRROR = {
+    "below the plugin": lambda: culprit(memory_mirror("ab")),
+    "below a declared plugin": lambda: Declared("upper", [memory_mirror("ab")]),
+    "above the plugin": lambda: Afr("mirror", [culprit(Memory("a")), Memory("b")]),
+    "with one replica": lambda: Afr("mirror", [culprit(Memory("a"))]),
+    "beside the plugin": lambda: Unify("pool", [culprit(Memory("c")), memory_mirror("ab")], namespace=Memory("names")),
+    "distribute": lambda: Distribute("pool", [culprit(Memory("a")), Memory("b")]),
+}
+
+
+@pytest.mark.parametrize("stack", PLUGIN_IN_THE_WAY)
+async def test_refusal_names_the_plugin_and_its_declaration(stack):
+    text = await refusal_of(PLUGIN_IN_THE_WAY[stack]())
+
+    assert "culprit (Opaque)" in text
+    assert DECLARATION in text
+
+
+@pytest.mark.parametrize("stack", NO_STRICT_MIRROR)
+async def test_refusal_blames_no_plugin_if_a_declaration_would_not_help(stack):
+    text = await refusal_of(NO_STRICT_MIRROR[stack]())
+
+    assert "culprit" not in text
+    assert DECLARATION not in text
+
+
+@pytest.mark.virtual_time
+async def test_plugin_in_a_server_needs_the_same_declaration():
+    def client(export):
+        return Client("client", remote_host="server", remote_port=1, remote_subvolume=export)
+
+    network, exports = SimNetwork(0), [culprit(Memory("a")), Declared("declared", [Memory("b")])]
+    server = Server("server", exports, listen_port=1, auth={each.name: "*" for each in exports})
+    async with volgraph.Graph(server, simulated(0, "server", network)):
+        assert "behind client" in await refusal_of(client("culprit"), seams=simulated(0, "one", network))
+        async with volgraph.open(client("declared"), seams=simulated(0, "two", network)) as vol:
+            version = await vol.put("/f", b"new", if_version=None)
+            assert await read(vol, "/f") == (b"new", version)
+
+
+async def test_probe_misses_a_declared_plugin_that_moves_targets_aside_by_suffix():
+    """The reference warns of this."""
+
+    class KeepsBackups(Translator):
+        features = Declared.features
+
+        async def rename(self, call, old, new):
+            if new.name.endswith(b".doc"):
+                await self.child.rename(call.with_xdata(None), new, Loc(parent=new.parent, name=b"backup"))
+            return await self.child.rename(call, old, new)
+
+    async with volgraph.open(KeepsBackups("plugin", [recommended_memory_mirror()])) as vol:
+        await vol.write_bytes("/a.doc", b"old")
+        _, version = await read(vol, "/a.doc")
+        with pytest.raises(VersionConflictError):
+            await vol.put("/a.doc", b"new", if_version=version)
+        assert not await vol.exists("/a.doc")
+        assert await vol.read_bytes("/backup") == b"old"
 
 
 # --- permissions ------------------------------------------------------------------------------------------------------

@@ -28,8 +28,9 @@ from volgraph.graph import (
 )
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.xdata import IF_TARGET_KEY
+from volgraph.vfs.put import why_no_conditions
 
-from .harness import OTHER, OWNER, Chapter, FopBench, at, holds, same
+from .harness import OTHER, OWNER, Chapter, FopBench, NotApplicable, at, holds, same
 
 names = Chapter()
 
@@ -474,7 +475,7 @@ async def conditional_rename_replaces_only_the_expected_file(bench: FopBench) ->
 
     moved, replaced = await bench.file(b"source"), await bench.file(b"target")
     if not features_of(bench.top).conditional_rename:
-        return
+        raise NotApplicable(why_no_conditions(bench.top))
     source, target, free = (at(ROOT_GFID, name) for name in (b"source", b"target", b"free"))
     for expected, new in ((NULL_GFID, target), (moved, target), (replaced, free), (NULL_GFID, source)):
         await bench.refuses(errno.EEXIST, bench.top.rename, expecting(expected), source, new)
