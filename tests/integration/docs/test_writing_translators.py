@@ -16,7 +16,7 @@ from tests.support.paths import ROOT
 from volgraph import testing
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Assumption, Call, Graph, Loc, State
 from volgraph.graph.features import MASKED_BY
-from volgraph.translators import Afr, Client, Memory, Server
+from volgraph.translators import Afr, Client, Memory, Server, Trash
 from volgraph.translators.cluster.afr.mirror.options import no_journal_warning
 
 GUIDE = ROOT / "docs/guide/writing-translators.md"
@@ -159,6 +159,22 @@ def test_cache_example_drops_only_what_another_client_changed():
             assert list(cache.cached.values()) == [b"unchanged"]
 
     testing.run(main, seed=0)
+
+
+def test_hard_link_and_trash_give_the_same_data_another_path(caplog):
+    names = {"__name__": "audit"}
+    exec(program("class AuditLog"), names)
+    caplog.set_level("INFO", "audit")
+    with volgraph.open_sync(names["AuditLog"]("audit", [Trash("trash", [Memory("brick")])])) as vol:
+        vol.put("/secret", b"old")
+        vol.put("/secret", b"new")
+        vol.link("/secret", "/public")
+        caplog.clear()
+        vol.chmod("/public", 0o644)
+
+        assert [record.args[2] for record in caplog.records] == [["/public"]]
+        files = [f"{directory}/{name}" for directory, _, names in vol.walk("/.trashcan") for name in names]
+        assert b"old" in map(vol.read_bytes, files)
 
 
 def test_audit_log_names_the_paths_of_every_change(caplog):
