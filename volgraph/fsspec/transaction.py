@@ -43,7 +43,7 @@ class Removed:
 
     def __init__(self, shared: SharedVolume, volume: VolumeSync, path: str, is_directory: bool) -> None:
         self.shared, self.volume, self.path, self.is_directory = shared, volume, path, is_directory
-        self.temp = hidden_sibling(path, ".removed")
+        self.temp = hidden_sibling(volume, path, ".removed")
         self.leave = shared.in_use_by(self)
         self.is_hidden = True
         self.written: list[PendingWrite] = []

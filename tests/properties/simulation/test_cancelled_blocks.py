@@ -16,6 +16,7 @@ from volgraph.copy.trees import CLEAN_UP_SECONDS
 from volgraph.fsspec.files import StreamedFile
 from volgraph.testing import FaultInjector, Where, failing
 from volgraph.translators import DelayGen, Memory, WriteBehind
+from volgraph.vfs.portal import OtherLoop
 
 pytestmark = pytest.mark.anyio
 
@@ -185,7 +186,7 @@ async def test_fsspec_stream_does_not_wait(library):
     async with volgraph.open(stall) as vol:
 
         async def write():
-            async with StreamedFile(None, await vol.open("/f", "wb"), asyncio.get_running_loop()) as file:
+            async with StreamedFile(None, await vol.open("/f", "wb"), OtherLoop(asyncio.get_running_loop())) as file:
                 stall.stalls = lambda _: True
                 await file.write(b"new")
 

@@ -6,7 +6,7 @@ import os
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar
 from functools import partial, wraps
-from inspect import getmembers, iscoroutinefunction
+from inspect import getmembers, iscoroutinefunction, ismethod
 from typing import Any, TypeAlias, TypeVar
 
 import anyio.lowlevel
@@ -28,6 +28,7 @@ Record: TypeAlias = Callable[[str, Callable[[], Awaitable[Any]]], Awaitable[Any]
 VALUE_MAX = 40
 ROWS_MAX = 200
 NO_REPLY = "no reply"
+FILE_METHODS = {"next_line": "readline"}
 
 _current_call: ContextVar[Event | None] = ContextVar("volgraph.testing.current_call", default=None)
 
@@ -56,6 +57,7 @@ class CallLog:
 
     def __init__(self) -> None:
         self.events: list[Event] = []
+        self.on_call: Callable[[str], None] = lambda client: None
 
     def __str__(self) -> str:
         rows = list(map(str, self.events))
@@ -72,6 +74,7 @@ class CallLog:
         if _current_call.get():
             return await call()
         self.events.append(event := Event(now(), client, what, NO_REPLY))
+        self.on_call(client)
         _current_call.set(event)
         try:
             result = await call()
@@ -108,6 +111,9 @@ def _record_public_methods(cls: type[T]) -> type[T]:
 class RecordedVolume(Volume):
     """A volume that passes its calls, and those of its files, through `record`."""
 
+    _is_killed = False
+    """Its process is dead."""
+
     def __init__(self, graph: Graph, record: Record) -> None:
         super().__init__(graph, umask=0o022)
         self._record = record
@@ -134,6 +140,29 @@ class _RecordedFile(File):
         await self._record(what, partial(super()._change_lock, command, flock))
 
 
+def recorded_call(
+    volume: RecordedVolume, function: Callable[..., Awaitable[Any]], args: Sequence[Any], kwargs: dict[str, Any]
+) -> tuple[str, Callable[[], Awaitable[Any]]]:
+    """Return the text of a request from a blocking wrapper, and a function that records and makes it.
+
+    Wrappers bypass the overrides above: they call private methods, and those of the base classes. A request that is no
+    method of a volume, file or file system has no text, and the timeline shows the calls that it makes.
+    """
+    call = partial(function, *args, **kwargs)
+    owner, *arguments = [function.__self__, *args] if ismethod(function) else args or [None]
+    name = getattr(function, "__name__", "").lstrip("_")
+    if isinstance(owner, File):
+        prefix, name = f"{fsdecode(owner.name)}: ", FILE_METHODS.get(name, name)
+    elif hasattr(owner, "storage_options"):  # fsspec is optional
+        prefix = "fs."
+    elif isinstance(owner, Volume):
+        prefix = ""
+    else:
+        return "", call
+    text = prefix + _format_call(name, arguments, kwargs)
+    return f"{text} {arguments[:1]!r:.1000}", partial(volume._record, text, call)
+
+
 def _format_call(name: str, args: Sequence[object], kwargs: dict[str, object]) -> str:
     labelled = [*(("", value) for value in args), *((f"{key}=", value) for key, value in kwargs.items())]
     return f"{name}({', '.join(label + (_format_value(value) or '...') for label, value in labelled)})"
@@ -143,6 +172,8 @@ def _format_value(value: object) -> str:
     """Return a short repr of plain data, and "" for other objects, whose repr may differ between equal runs."""
     if isinstance(value, os.PathLike):
         value = os.fspath(value)
+    elif isinstance(value, memoryview):
+        value = bytes(value)
     items = value if isinstance(value, list) else [value]
     if not all(isinstance(item, str | bytes | bytearray | int | float | None) for item in items):
         return ""

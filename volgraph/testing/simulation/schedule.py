@@ -1,8 +1,8 @@
 """Fault schedules for an application's test: their text format, and how they are drawn and shrunk.
 
-    seed 7; one@120 partition ab 5s; two@300 power abc 1s
+    seed 7; one@120 partition ab 5s; two@rename:3 power abc 1s; one@call:4 kill
 
-A fault is timed by a client's packets, not by the clock. A call lasts milliseconds, so a random time would almost
+A fault is timed by what a client does, not by the clock. A call lasts milliseconds, so a random time would almost
 always fall between two calls.
 """
 
@@ -10,36 +10,103 @@ from __future__ import annotations
 
 import random
 import re
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from itertools import combinations, count
-from typing import Any
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Sequence
+from itertools import combinations, count, cycle
+from typing import Any, NamedTuple
 
 import attrs
 
+from volgraph.graph import FOPS
+
+from .random_scenes import CHANGING
 from .scene import CLIENTS, disks_of
 
-KINDS = ("reset", "partition", "crash", "power")
+DEATHS = ("kill", "vanish")
+"""The faults that hit a client's workers, and no server."""
+KINDS = ("reset", "partition", "crash", "power", *DEATHS)
+LASTING = ("partition", "crash", "power")
 DURATIONS = (1, 5, 20, 100)
 """In seconds. The longer ones exceed `laggard-timeout`, `ping-timeout` and `lock-grace` in turn."""
 FAULTS_MAX = 4
 SEEDS = 1000
 AFTER_LAST_PACKET = 999_999
-_FAULT = re.compile(r"(\w+)@([1-9]\d*) (\w+) (\w+)(?: (\d{1,6})s)?")
+PACKET, CALL = "", "call"
+CHANGES = frozenset(fop for fop, kind in FOPS.items() if kind in CHANGING) - {"xattrop", "fxattrop"}
+"""The fops that change what an application stores. The two others only keep a mirror's own records."""
+RECOVERY_CALLS = 10
+"""A second death comes within this many calls of the first, when the successor is still recovering."""
+_FAULT = re.compile(r"(\w+)@(?:(\w+):)?([1-9]\d*) (\w+)(?: ([a-z]+))?(?: (\d{1,6})s)?")
+
+
+class Moment(NamedTuple):
+    """The time at which a client's count of something reaches `number`."""
+
+    client: str
+    unit: str
+    """`PACKET` counts the packets in both directions, `CALL` the calls begun, and a fop its arrivals at any server."""
+    number: int
+
+    def __str__(self) -> str:
+        return f"{self.client}@{self.unit}:{self.number}" if self.unit else f"{self.client}@{self.number}"
 
 
 @attrs.frozen
 class ScheduledFault:
-    """A fault that strikes `servers` once `client` has exchanged `packet` packets. A reset has no duration."""
+    """A fault of one of the `KINDS`. Only the `LASTING` have a duration, and the `DEATHS` have no servers."""
 
-    client: str
-    packet: int
+    moment: Moment
     kind: str
-    servers: str
-    seconds: int
+    servers: str = ""
+    seconds: int = 0
+
+    @property
+    def client(self) -> str:
+        return self.moment.client
 
     def __str__(self) -> str:
-        duration = "" if self.kind == "reset" else f" {self.seconds}s"
-        return f"{self.client}@{self.packet} {self.kind} {self.servers}{duration}"
+        duration = f"{self.seconds}s" if self.kind in LASTING else ""
+        return " ".join(filter(None, (str(self.moment), self.kind, self.servers, duration)))
+
+
+@attrs.define
+class Activity:
+    """What the clients of one run did while faults were enabled."""
+
+    counts: Counter[tuple[str, str]] = attrs.field(factory=Counter)
+    """By client and unit."""
+    changes: list[Moment] = attrs.field(factory=list)
+    """The arrivals of `CHANGES`."""
+    of_workers: list[Moment] = attrs.field(factory=list)
+    """The calls and changes of the clients that had a worker at the time."""
+
+    def add(self, client: str, unit: str, has_worker: bool) -> None:
+        self.counts[client, unit] += 1
+        moment = Moment(client, unit, self.counts[client, unit])
+        if unit in CHANGES:
+            self.changes.append(moment)
+        if has_worker and (unit in CHANGES or unit == CALL):
+            self.of_workers.append(moment)
+
+    def has_reached(self, moment: Moment) -> bool:
+        return self.counts[moment.client, moment.unit] >= moment.number
+
+    def deadly_moments(self, servers: int) -> list[tuple[Moment, int]]:
+        """Return the moments at which a worker's death leaves different states, each with its calls so far.
+
+        A death between two reads leaves the same data as one before them. So these are the start of each call that
+        changes something, and the arrival of each change at the last server.
+        """
+        found: dict[Moment, int] = {}
+        calls: dict[str, Moment] = {}
+        for moment in self.of_workers:
+            if moment.unit == CALL:
+                calls[moment.client] = moment
+            elif call := calls.get(moment.client):
+                found[call] = call.number
+                if moment.number % servers == 0:
+                    found[moment] = call.number
+        return [*found.items()]
 
 
 @attrs.frozen
@@ -53,13 +120,15 @@ class Schedule:
         return "; ".join([f"seed {self.seed}", *map(str, self.faults)])
 
     def simpler(self) -> Iterator[Schedule]:
-        """Yield the schedules with one fault less, and then those with a shorter fault or one server less."""
+        """Yield the schedules with one fault less, and then those with a milder fault or one server less."""
 
         def replaced(index: int, *new: ScheduledFault) -> Schedule:
             return Schedule(self.seed, [*self.faults[:index], *new, *self.faults[index + 1 :]])
 
         yield from map(replaced, reversed(range(len(self.faults))))
         for index, fault in enumerate(self.faults):
+            if fault.kind == "vanish":
+                yield replaced(index, attrs.evolve(fault, kind="kill"))
             for seconds in DURATIONS:
                 if seconds < fault.seconds:
                     yield replaced(index, attrs.evolve(fault, seconds=seconds))
@@ -81,29 +150,57 @@ class FaultSpace:
         self.servers, self.clients = disks_of(copies), CLIENTS[:clients]
         self.kinds = [kind for kind in KINDS if kind in chosen]
 
-    def draw(self, choose: Callable[[Sequence[Any]], Any], client: str, packets: int) -> ScheduledFault:
-        """Return a fault within a client's first `packets`. `choose` picks an item; the first is the simplest."""
-        packet, kind, seconds = choose(range(1, packets + 1)), choose(self.kinds), choose(DURATIONS)
+    def draw(self, choose: Callable[[Sequence[Any]], Any], moment: Moment, kinds: Sequence[str]) -> ScheduledFault:
+        """Return a fault of one of the `kinds`. `choose` picks an item; the first is the simplest."""
+        kind = choose(kinds)
+        if kind in DEATHS:
+            return ScheduledFault(moment, kind)
+        seconds = choose(DURATIONS) if kind in LASTING else 0
         servers = choose(list(combinations(self.servers, choose(range(1, len(self.servers) + 1)))))
-        return ScheduledFault(client, packet, kind, "".join(servers), 0 if kind == "reset" else seconds)
+        return ScheduledFault(moment, kind, "".join(servers), seconds)
 
     @property
     def blackout(self) -> list[ScheduledFault]:
         """The loss of all power after the last call, if allowed. It exposes any change that is not durable."""
-        fault = ScheduledFault(self.clients[0], AFTER_LAST_PACKET, "power", self.servers, DURATIONS[0])
+        fault = ScheduledFault(Moment(self.clients[0], PACKET, AFTER_LAST_PACKET), "power", self.servers, DURATIONS[0])
         return [fault] if "power" in self.kinds else []
 
-    def schedules(self, rng: random.Random, packets: Mapping[str, int]) -> Iterator[Schedule]:
-        """Yield schedules without end, for clients that exchange that many `packets` in a run without faults.
+    def schedules(self, rng: random.Random, usual: Activity) -> Iterator[Schedule]:
+        """Yield schedules without end, for clients that have the `usual` activity in a run without faults.
 
-        Every fourth ends with the `blackout`.
+        If there are workers to kill, every other schedule is one of `_deaths`. Raise ValueError if no fault can strike.
         """
+        sources = [self._outages(rng, usual)]
+        if not self._kinds_for(usual, *self.clients):
+            raise ValueError(f"faults={self.kinds} only hit workers: start one with cluster.worker() in the block")
+        if set(self.kinds) & set(DEATHS) and usual.deadly_moments(len(self.servers)):
+            sources.append(self._deaths(rng, usual))
+        return (Schedule(rng.randrange(SEEDS), next(source)) for source in cycle(sources))
+
+    def _kinds_for(self, usual: Activity, *clients: str) -> list[str]:
+        has_worker = any(moment.client in clients for moment in usual.of_workers)
+        return [kind for kind in self.kinds if has_worker or kind not in DEATHS]
+
+    def _outages(self, rng: random.Random, usual: Activity) -> Iterator[list[ScheduledFault]]:
+        """Yield random faults. Every fourth list ends with the `blackout`."""
+        clients = [each for each in self.clients if usual.counts[each, PACKET] and self._kinds_for(usual, each)]
         for number in count():
-            clients = rng.choices(list(packets), k=rng.randint(1, FAULTS_MAX))
-            faults = [self.draw(rng.choice, client, packets[client]) for client in clients]
+            moments = [_draw_moment(rng, usual, each) for each in rng.choices(clients, k=rng.randint(1, FAULTS_MAX))]
+            faults = [self.draw(rng.choice, each, self._kinds_for(usual, each.client)) for each in sorted(moments)]
             if self.blackout and number % 4 == 0:
-                faults = faults[1:] + self.blackout if number else self.blackout
-            yield Schedule(rng.randrange(SEEDS), sorted(faults, key=lambda fault: fault.packet))
+                faults = rng.sample(faults, len(faults) - 1) + self.blackout if number else self.blackout
+            yield faults
+
+    def _deaths(self, rng: random.Random, usual: Activity) -> Iterator[list[ScheduledFault]]:
+        """Kill a worker at each of its deadly moments in turn. Sometimes its successor dies too, or the power fails."""
+        kinds, moments = [kind for kind in self.kinds if kind in DEATHS], usual.deadly_moments(len(self.servers))
+        rng.shuffle(moments)
+        for moment, calls in cycle(moments):
+            faults = [ScheduledFault(moment, rng.choice(kinds))]
+            if rng.random() < 1 / 3:
+                again = Moment(moment.client, CALL, calls + rng.randint(1, RECOVERY_CALLS))
+                faults.append(ScheduledFault(again, rng.choice(kinds)))
+            yield faults + self.blackout if rng.random() < 1 / 3 else faults
 
     def parse(self, text: str) -> Schedule:
         """Parse a schedule. A `ValueError` names the invalid part and what was expected."""
@@ -120,13 +217,29 @@ class FaultSpace:
         __tracebackhide__ = True
         if not (match := _FAULT.fullmatch(text)):
             raise ValueError(f"{text!r}: write a fault like 'one@120 power abc 5s' or 'two@40 reset a'")
-        client, packet, kind, servers, seconds = match.groups()
+        client, unit, number, kind, servers, seconds = match.groups(default="")
+        if unit not in (PACKET, CALL, *FOPS):
+            raise ValueError(f"{text!r}: before the colon, write 'call' or the name of a fop, such as 'rename'")
         if client not in self.clients:
             raise ValueError(f"{text!r}: the clients are {', '.join(self.clients)}; pass the same clients= everywhere")
         if kind not in KINDS:
             raise ValueError(f"{text!r}: the faults are {', '.join(KINDS)}")
         if not set(servers).issubset(self.servers):
             raise ValueError(f"{text!r}: the servers are {', '.join(self.servers)}")
-        if (seconds is None) != (kind == "reset"):
-            raise ValueError(f"{text!r}: a reset has no duration, and every other fault needs one, such as 5s")
-        return ScheduledFault(client, int(packet), kind, "".join(sorted(set(servers))), int(seconds or 0))
+        if bool(servers) == (kind in DEATHS):
+            raise ValueError(f"{text!r}: {' and '.join(DEATHS)} take no servers, and every other fault needs some")
+        if bool(seconds) != (kind in LASTING):
+            raise ValueError(f"{text!r}: {', '.join(LASTING)} need a duration, such as 5s, and other faults have none")
+        return ScheduledFault(Moment(client, unit, int(number)), kind, "".join(sorted(set(servers))), int(seconds or 0))
+
+
+def _draw_moment(rng: random.Random, usual: Activity, client: str) -> Moment:
+    """Return any packet, or more often a change: a fault there leaves the client unsure whether it has happened.
+
+    A rare fop is as likely as a common one, as in `random_scenes`.
+    """
+    changes = [each for each in usual.changes if each.client == client]
+    if not changes or rng.random() < 1 / 3:
+        return Moment(client, PACKET, rng.randint(1, usual.counts[client, PACKET]))
+    fop = rng.choice(sorted({each.unit for each in changes}))
+    return rng.choice([each for each in changes if each.unit == fop])
