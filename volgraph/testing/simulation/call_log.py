@@ -160,7 +160,7 @@ def recorded_call(
     else:
         return "", call
     text = prefix + _format_call(name, arguments, kwargs)
-    return f"{text} {arguments[:1]!r:.1000}", partial(volume._record, text, call)
+    return text, partial(volume._record, text, call)
 
 
 def _format_call(name: str, args: Sequence[object], kwargs: dict[str, object]) -> str:

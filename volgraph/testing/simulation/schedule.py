@@ -17,9 +17,8 @@ from typing import Any, NamedTuple
 
 import attrs
 
-from volgraph.graph import FOPS
+from volgraph.graph import FOPS, FopKind
 
-from .random_scenes import CHANGING
 from .scene import CLIENTS, disks_of
 
 DEATHS = ("kill", "vanish")
@@ -32,8 +31,9 @@ FAULTS_MAX = 4
 SEEDS = 1000
 AFTER_LAST_PACKET = 999_999
 PACKET, CALL = "", "call"
-CHANGES = frozenset(fop for fop, kind in FOPS.items() if kind in CHANGING) - {"xattrop", "fxattrop"}
-"""The fops that change what an application stores. The two others only keep a mirror's own records."""
+CHANGES = frozenset(fop for fop, kind in FOPS.items() if kind in (FopKind.DATA, FopKind.ENTRY))
+"""The fops at which faults are aimed. Most changes of attributes are a mirror's own."""
+AIMED_SHARE = 0.7
 RECOVERY_CALLS = 10
 """A second death comes within this many calls of the first, when the successor is still recovering."""
 _FAULT = re.compile(r"(\w+)@(?:(\w+):)?([1-9]\d*) (\w+)(?: ([a-z]+))?(?: (\d{1,6})s)?")
@@ -46,6 +46,10 @@ class Moment(NamedTuple):
     unit: str
     """`PACKET` counts the packets in both directions, `CALL` the calls begun, and a fop its arrivals at any server."""
     number: int
+
+    def is_last_arrival(self, servers: int) -> bool:
+        """Return whether a fop has now reached every server, provided that the stack sends each one to all."""
+        return self.number % servers == 0
 
     def __str__(self) -> str:
         return f"{self.client}@{self.unit}:{self.number}" if self.unit else f"{self.client}@{self.number}"
@@ -104,7 +108,7 @@ class Activity:
                 calls[moment.client] = moment
             elif call := calls.get(moment.client):
                 found[call] = call.number
-                if moment.number % servers == 0:
+                if moment.is_last_arrival(servers):
                     found[moment] = call.number
         return [*found.items()]
 
@@ -182,14 +186,42 @@ class FaultSpace:
         return [kind for kind in self.kinds if has_worker or kind not in DEATHS]
 
     def _outages(self, rng: random.Random, usual: Activity) -> Iterator[list[ScheduledFault]]:
-        """Yield random faults. Every fourth list ends with the `blackout`."""
+        """Yield random faults. Every fourth list ends with the `blackout`.
+
+        Most lists have one fault that is aimed at a step of the application. Further ones would mostly stop the client
+        earlier, so that it never gets there.
+        """
         clients = [each for each in self.clients if usual.counts[each, PACKET] and self._kinds_for(usual, each)]
+        outages = [kind for kind in self.kinds if kind not in DEATHS]
         for number in count():
-            moments = [_draw_moment(rng, usual, each) for each in rng.choices(clients, k=rng.randint(1, FAULTS_MAX))]
-            faults = [self.draw(rng.choice, each, self._kinds_for(usual, each.client)) for each in sorted(moments)]
+            client = rng.choice(clients)
+            if outages and rng.random() < AIMED_SHARE and (moment := self._aim(rng, usual, client)):
+                faults = [self._severe(rng, moment, rng.choice(outages))]
+            else:
+                hit = [client, *rng.choices(clients, k=rng.randrange(FAULTS_MAX))]
+                moments = sorted(Moment(each, PACKET, rng.randint(1, usual.counts[each, PACKET])) for each in hit)
+                faults = [self.draw(rng.choice, each, self._kinds_for(usual, each.client)) for each in moments]
             if self.blackout and number % 4 == 0:
-                faults = rng.sample(faults, len(faults) - 1) + self.blackout if number else self.blackout
+                faults = faults + self.blackout if number else self.blackout
             yield faults
+
+    def _aim(self, rng: random.Random, usual: Activity, client: str) -> Moment | None:
+        """Return the start of a call, which then fails, or the arrival of a change, whose outcome is then unknown."""
+        changes = [each for each in usual.changes if each.client == client and each.is_last_arrival(len(self.servers))]
+        if changes and rng.random() < 2 / 3:
+            # A rare fop is as likely as a common one, and a rename is the commit of most applications.
+            fops = sorted({each.unit for each in changes})
+            fop = "rename" if "rename" in fops and rng.random() < 0.5 else rng.choice(fops)
+            return rng.choice([each for each in changes if each.unit == fop])
+        calls = usual.counts[client, CALL]
+        return Moment(client, CALL, rng.randint(1, calls)) if calls else None
+
+    def _severe(self, rng: random.Random, moment: Moment, kind: str) -> ScheduledFault:
+        """Return a fault that the application will notice. A mirror hides those of a minority, and many short ones."""
+        majority = len(self.servers) // 2 + 1
+        servers = sorted(rng.sample(self.servers, rng.choice((majority, len(self.servers)))))
+        seconds = rng.choice((*DURATIONS, *DURATIONS[2:], DURATIONS[-1])) if kind in LASTING else 0
+        return ScheduledFault(moment, kind, "".join(servers), seconds)
 
     def _deaths(self, rng: random.Random, usual: Activity) -> Iterator[list[ScheduledFault]]:
         """Kill a worker at each of its deadly moments in turn. Sometimes its successor dies too, or the power fails."""
@@ -231,15 +263,3 @@ class FaultSpace:
         if bool(seconds) != (kind in LASTING):
             raise ValueError(f"{text!r}: {', '.join(LASTING)} need a duration, such as 5s, and other faults have none")
         return ScheduledFault(Moment(client, unit, int(number)), kind, "".join(sorted(set(servers))), int(seconds or 0))
-
-
-def _draw_moment(rng: random.Random, usual: Activity, client: str) -> Moment:
-    """Return any packet, or more often a change: a fault there leaves the client unsure whether it has happened.
-
-    A rare fop is as likely as a common one, as in `random_scenes`.
-    """
-    changes = [each for each in usual.changes if each.client == client]
-    if not changes or rng.random() < 1 / 3:
-        return Moment(client, PACKET, rng.randint(1, usual.counts[client, PACKET]))
-    fop = rng.choice(sorted({each.unit for each in changes}))
-    return rng.choice([each for each in changes if each.unit == fop])
