@@ -364,7 +364,9 @@ async def test_plugin_in_a_server_needs_the_same_declaration():
     network, exports = SimNetwork(0), [culprit(Memory("a")), Declared("declared", [Memory("b")])]
     server = Server("server", exports, listen_port=1, auth={each.name: "*" for each in exports})
     async with volgraph.Graph(server, simulated(0, "server", network)):
-        assert "behind client" in await refusal_of(client("culprit"), seams=simulated(0, "one", network))
+        text = await refusal_of(client("culprit"), seams=simulated(0, "one", network))
+        assert "behind client" in text
+        assert DECLARATION in text
         async with volgraph.open(client("declared"), seams=simulated(0, "two", network)) as vol:
             version = await vol.put("/f", b"new", if_version=None)
             assert await read(vol, "/f") == (b"new", version)
