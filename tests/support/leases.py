@@ -20,12 +20,15 @@ STALL_SECONDS = 2.0
 
 def record_expiries():
     """Make the servers of this process append a line for each lease that they end."""
-    expire, partition, silenced = Session.expire, SimNetwork.partition, WeakSet()
+    expire, silenced = Session.expire, WeakSet()
 
-    @wraps(partition)
-    def partitioned(self, one, other):
-        silenced.add(self)
-        partition(self, one, other)
+    def silencing(fault):
+        @wraps(fault)
+        def injected(network, *args, **kwargs):
+            silenced.add(network)
+            fault(network, *args, **kwargs)
+
+        return injected
 
     def was_silenced(host):
         return isinstance(host, SimHost) and (host._network in silenced or bool(host._network._frozen_until))
@@ -39,4 +42,5 @@ def record_expiries():
                 print(f"{session.client} after {silent_seconds:g} s, in pid {os.getpid()}", file=record)
         expire(session, silent_seconds)
 
-    Session.expire, SimNetwork.partition = recorded, partitioned
+    Session.expire = recorded
+    SimNetwork.partition, SimNetwork._silence = silencing(SimNetwork.partition), silencing(SimNetwork._silence)

@@ -24,6 +24,7 @@ from volgraph.graph import FOPS
 from volgraph.graph.status.tree import node_as_json, node_from_json
 from volgraph.translators import Afr, Distribute, Follow, Memory, Trash, Unify
 from volgraph.translators.cluster.afr.default.heal import batch
+from volgraph.translators.cluster.afr.strict import batches as strict_batches
 from volgraph.translators.cluster.unify import backlog
 from volgraph.translators.storage.memory import MemoryStore
 
@@ -297,6 +298,7 @@ async def test_job_yields_and_stops_when_cancelled(name, shape, monkeypatch, tmp
         pytest.skip("the meter counts the turns of an asyncio loop")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(batch, "BATCH_MAX", 64)  # stands for `BATCH_SECONDS`, which never pass on virtual time
+    monkeypatch.setattr(strict_batches, "FILES_MAX", 64)
     after_cancel = FOPS_AFTER_CANCEL * 3 // 2 if name == "recommended_heal" else FOPS_AFTER_CANCEL
     meter, cancel_at, finished = Meter(monkeypatch), 1, False
     async with JOBS[name](partial(fill_tree, *SHAPES[shape])) as (_, work):
