@@ -2,11 +2,13 @@
 
 import errno
 import re
+from contextlib import suppress
 from types import SimpleNamespace
 
 import pytest
 
 import volgraph
+from tests.support.cases import nightly
 from tests.support.docs import code_blocks
 from tests.support.paths import ROOT
 from volgraph import testing
@@ -84,18 +86,37 @@ def test_retry_example_does_not_repeat_an_append_whose_reply_was_lost():
         assert (caught.value.errno, vol.read_bytes("/orders")) == (errno.ENOTCONN, b"once")
 
 
-def test_outage_examples_pass(reader):
+def without_times(timeline):
+    return re.sub(r"^[ \d.]+", "", timeline, flags=re.MULTILINE)
+
+
+def test_outage_examples_pass_and_replay_prints_the_documented_timeline(reader):
     output = reader.follow((GUIDE / "testing-apps.md").read_text())
-    assert re.search(r"was lost \(test_guests.py:16\).*rename.*rename.*--volgraph-replay='seed \d+'", output, re.S)
+    (timeline,) = blocks("guide/testing-apps", "text")
+
+    assert without_times(timeline) in without_times(output)
 
 
-@pytest.mark.parametrize("seed", range(1, 6))
-def test_example_of_30_lines_finds_the_lost_update_with_any_seed(seed):
+@pytest.mark.parametrize("seed", [1, 2, *map(nightly, range(3, 6))])
+def test_example_of_35_lines_finds_the_incomplete_file_by_a_kill_with_any_seed(seed):
     source, example = "".join(blocks("guide/testing-apps", "python")[:2]), {}
-    assert source.count("\n") <= 30
-    exec(source.replace("from guests import add_guest", ""), example)
-    with pytest.raises(testing.CheckFailed, match="was lost"):
-        testing.check_application(example["scenario"], seed=seed)
+    assert source.count("\n") <= 35
+    exec(source.replace("from convert import convert", ""), example)
+    with pytest.raises(testing.CheckFailed, match="incomplete"):
+        testing.check_application(example["scenario"], faults=["kill"], seed=seed)
+
+
+def test_small_new_file_of_write_bytes_is_never_torn_by_a_kill():
+    data = bytes(256 * 1024)
+
+    async def scenario(cluster):
+        one, two = cluster.volumes
+        async with cluster.faults():
+            with suppress(testing.WorkerKilled):
+                await cluster.worker(lambda vol: vol.write_bytes("/x", data), one)
+        assert not await two.exists("/x") or await two.read_bytes("/x") == data
+
+    assert testing.check_application(scenario, faults=["kill"], examples=8).faults["kill"]
 
 
 def test_example_order_is_saved_past_a_stalled_replica_with_laggard_timeout():
