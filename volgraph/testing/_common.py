@@ -28,6 +28,8 @@ _INSTALLED = {"site-packages", "dist-packages"}
 def is_user_frame(frame: FrameType) -> bool:
     """Return whether the frame is outside both the standard library and volgraph."""
     file = frame.f_code.co_filename
+    if file.endswith((".pyx", ".pxi")):  # Cython's frames have relative paths, which hide that they are installed
+        return False
     if file.startswith("<") or str(frame.f_globals.get("__name__")).partition(".")[0] == "volgraph":
         return False
     return not file.startswith(_LIBRARY) or file.startswith(_PACKAGES)

@@ -375,6 +375,24 @@ def test_timeline_shows_the_calls_of_a_file_system():
     ]
 
 
+def test_timeline_shows_the_commit_of_a_transaction():
+    def work(fs):
+        with fs.transaction:
+            fs.pipe("/x", b"a")
+
+    assert calls_of(with_filesystem(work))[-1].startswith("/x: commit(")
+
+
+def test_error_of_a_compiled_library_names_the_line_of_the_application():
+    def work(fs):
+        import pyarrow.parquet as pq
+
+        fs.pipe("/x.parquet", b"torn")
+        pq.read_table("/x.parquet", filesystem=fs)
+
+    assert "(test_blocking_application.py:" in failure_of(with_filesystem(work), replay=NO_FAULTS).report
+
+
 def thread_pool(fs):
     def store(number):
         with fs.open(f"/{number}", "wb") as file:

@@ -17,6 +17,7 @@ from volgraph.graph import Flock, Graph, LockCommand, LockType
 from volgraph.graph.host import errorcode, fsdecode
 from volgraph.vfs.file import File, Opening
 from volgraph.vfs.front import nothing_changed
+from volgraph.vfs.put import Upload
 from volgraph.volume import Volume
 
 from ..runtime.loop import now
@@ -28,7 +29,9 @@ Record: TypeAlias = Callable[[str, Callable[[], Awaitable[Any]]], Awaitable[Any]
 VALUE_MAX = 40
 ROWS_MAX = 200
 NO_REPLY = "no reply"
-FILE_METHODS = {"next_line": "readline"}
+SHOWN_AS = {"next_line": "readline", "commit_file": "commit"}
+UNRECORDED = ("aclose",)
+"""It does nothing on these volumes, and calls `close` on a file."""
 
 _current_call: ContextVar[Event | None] = ContextVar("volgraph.testing.current_call", default=None)
 
@@ -102,7 +105,7 @@ def _record_public_methods(cls: type[T]) -> type[T]:
         return recorded
 
     for name, method in getmembers(cls, iscoroutinefunction):
-        if not name.startswith("_"):
+        if not name.startswith("_") and name not in UNRECORDED:
             setattr(cls, name, wrap(name, method))
     return cls
 
@@ -151,15 +154,19 @@ def recorded_call(
     call = partial(function, *args, **kwargs)
     owner, *arguments = [function.__self__, *args] if ismethod(function) else args or [None]
     name = getattr(function, "__name__", "").lstrip("_")
+    if name in UNRECORDED:
+        return "", call
     if isinstance(owner, File):
-        prefix, name = f"{fsdecode(owner.name)}: ", FILE_METHODS.get(name, name)
+        prefix = f"{fsdecode(owner.name)}: "
+    elif isinstance(owner, Upload):  # the commit of a transaction
+        prefix = f"{fsdecode(owner._path)}: "
     elif hasattr(owner, "storage_options"):  # fsspec is optional
         prefix = "fs."
     elif isinstance(owner, Volume):
         prefix = ""
     else:
         return "", call
-    text = prefix + _format_call(name, arguments, kwargs)
+    text = prefix + _format_call(SHOWN_AS.get(name, name), arguments, kwargs)
     return text, partial(volume._record, text, call)
 
 
