@@ -168,20 +168,60 @@ def test_loop_that_sleeps_until_a_deadline_ends():
     check_application(running(work), replay=NO_FAULTS)
 
 
-def test_other_threads_and_the_scenario_keep_the_real_time():
+def test_scenario_shares_the_virtual_time_and_other_threads_keep_the_real_one():
     began, seen = time.time(), []
 
     def work(vol):
         time.sleep(500)
         with ThreadPoolExecutor() as pool:
             seen.append(pool.submit(lambda: time.sleep(0.001) or time.time()).result())
+        return time.time()
 
     async def scenario(cluster):
-        await running(work)(cluster)
-        seen.append(time.time())
+        before = time.time()
+        async with cluster.faults():
+            assert await cluster.blocking(work, cluster.volumes[0]) == time.time() == pytest.approx(before + 500, abs=1)
 
     check_application(scenario, replay=NO_FAULTS)
-    assert began < seen[0] < seen[1] < time.time()
+    assert began < seen[0] < time.time()
+
+
+def test_failure_beside_a_heartbeat_thread_gets_a_hint():
+    def work(vol):
+        stop = threading.Event()
+        threading.Thread(target=stop.wait).start()
+        time.sleep(60)
+        stop.set()
+        assert vol.exists("/heartbeat")
+
+    assert "never beats" in failure_of(running(work), replay=NO_FAULTS).report
+
+
+def test_thread_that_wakes_by_the_real_clock_delays_no_other_client():
+    wake, has_woken = threading.Event(), threading.Event()
+
+    def cut_off(vol):
+        def heartbeat():
+            wake.wait()
+            has_woken.set()
+            with suppress(OSError):
+                vol.exists("/")
+
+        (thread := threading.Thread(target=heartbeat)).start()
+        with suppress(OSError):
+            vol.exists("/")
+        thread.join()
+
+    def other(vol):
+        time.sleep(1)
+        wake.set()
+        has_woken.wait()
+        began = time.monotonic()
+        vol.exists("/")
+        time.sleep(0.1)
+        assert time.monotonic() - began < 1
+
+    check_application(running(cut_off, other), replay="one@call:1 partition abc 5s")
 
 
 def test_name_imported_during_a_run_works_afterwards():

@@ -2,9 +2,11 @@
 
 import asyncio
 import re
+import sys
 import threading
 import time
 from contextlib import suppress
+from functools import partial
 
 import pytest
 
@@ -160,6 +162,83 @@ def test_successor_gets_a_new_volume_once_there_is_a_quorum(factory):
             await volumes[0].mkdir("/late")
 
     check_application(scenario, factory, replay="one@call:1 crash ab 20s; one@call:1 kill; one@call:2 vanish")
+
+
+async def sleeps_in_cleanup(vol):
+    try:
+        await vol.mkdir("/d")
+    finally:
+        await asyncio.sleep(30)
+
+
+async def retries_everything(vol):
+    while True:
+        try:
+            return await vol.mkdir("/d")
+        except BaseException:
+            await asyncio.sleep(5)
+
+
+async def has_a_slow_task(vol):
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(sleeps_in_cleanup(vol))
+
+
+@pytest.mark.parametrize("quorum_wait", [0, 300])
+@pytest.mark.parametrize("function", [sleeps_in_cleanup, retries_everything, has_a_slow_task, blocking_worker])
+def test_scenario_learns_of_a_death_immediately(function, quorum_wait):
+    async def scenario(cluster):
+        async with cluster.faults():
+            began = time.monotonic()
+            with pytest.raises(WorkerKilled):
+                await cluster.worker(function, cluster.volumes[0])
+            assert time.monotonic() - began < 0.1
+
+    factory = partial(Afr.recommended, "m", quorum_wait=quorum_wait)
+    assert not check_application(scenario, factory, replay="one@mkdir:1 vanish").errors
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
+def test_threads_of_a_dead_worker_end_at_their_next_call():
+    threads, wake = [], threading.Event()
+
+    def work(vol):
+        def heartbeat():
+            while wake.wait():
+                with suppress(Exception):
+                    vol.mkdir("/heartbeat")
+
+        threads.append(threading.Thread(target=heartbeat, daemon=True))
+        threads[0].start()
+        vol.mkdir("/d")
+
+    async def check(vol):
+        wake.set()
+        threads[0].join(10)
+        assert not threads[0].is_alive()
+
+    assert "heartbeat" not in check_application(until_killed(work, check), replay="one@call:1 kill").timeline
+
+
+def test_async_worker_that_exits_takes_its_tasks_along():
+    tasks = []
+
+    async def poll(vol):
+        while True:
+            await asyncio.sleep(1)
+            with suppress(OSError):
+                await vol.listdir("/")
+
+    async def work(vol):
+        tasks.append(asyncio.create_task(poll(vol)))
+        sys.exit(0)
+
+    async def scenario(cluster):
+        async with cluster.faults():
+            assert await cluster.worker(work, cluster.volumes[0]) is None
+        assert tasks[0].cancelled()
+
+    assert check_application(scenario, replay="seed 1").calls == 0
 
 
 def test_kill_spares_the_other_clients_and_the_volume_of_its_own_host():

@@ -114,8 +114,8 @@ def _record_public_methods(cls: type[T]) -> type[T]:
 class RecordedVolume(Volume):
     """A volume that passes its calls, and those of its files, through `record`."""
 
-    _is_killed = False
-    """Its process is dead."""
+    _has_ended = False
+    """Its worker was killed, or has returned."""
 
     def __init__(self, graph: Graph, record: Record) -> None:
         super().__init__(graph, umask=0o022)
