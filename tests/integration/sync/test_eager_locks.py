@@ -187,6 +187,7 @@ async def test_silent_server_delays_only_the_first_blocking_call(tmp_path, monke
         async with volgraph.open(spec) as vol:
             making = asyncio.create_task(vol.mkdir("/d"))
             await until(stalling.reached.is_set)
+            await vol.statvfs("/")  # an earlier reply that arrived during the first call would restart the silence
             unrelated.mkdir("/first")
             with monkeypatch.context() as patch:
                 patch.setattr(portal, "RELEASE_POLL_SECONDS", None)  # another pause would raise TypeError
