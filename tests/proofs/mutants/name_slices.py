@@ -131,13 +131,13 @@ NAME_SLICES = (
     Mutant(
         "S143",
         "the names of current copies are not watched",
-        polling(lambda heal, hold, each, names: Names() if each in hold.members else names),
+        polling(lambda heal, hold, each, names: Names() if each in hold.current else names),
         during_heal(remove_first, is_listing=False),
     ),
     Mutant(
         "S144",
         "the names of a sink are not watched",
-        polling(lambda heal, hold, each, names: names if each in hold.members else Names()),
+        polling(lambda heal, hold, each, names: names if each in hold.current else Names()),
         during_heal(sink_loses_a_name, is_listing=False),
     ),
     Mutant(

@@ -293,7 +293,7 @@ SLICES = (
     Mutant(
         "S73",
         "a heal relies on writers to write to the sink",
-        ignoring_changes(lambda hold, replica: replica in hold.members),
+        ignoring_changes(lambda hold, replica: replica in hold.current),
         by_scenario(write_behind_the_cursor),
     ),
     Mutant(
@@ -311,7 +311,7 @@ SLICES = (
     Mutant(
         "S76",
         "the sink is not watched",
-        ignoring_changes(lambda hold, replica: replica not in hold.members),
+        ignoring_changes(lambda hold, replica: replica not in hold.current),
         by_scenario(sink_loses_power),
     ),
     Mutant("S77", "a truncate is not watched", unwatched("_resize"), by_scenario(file_shrinks_and_grows)),

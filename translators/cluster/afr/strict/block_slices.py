@@ -26,7 +26,7 @@ from ..mirror.locks.held import held
 from ..mirror.replica_set import ReplicaSet
 from . import copying, rules, slices
 from .conflict_record import may_count_votes
-from .conflicts import keep_equal_members, preserve_tie
+from .conflicts import keep_equal_copies, preserve_tie
 from .copying import Copier, DamagedSink, checksum, for_each_block
 from .holds import DOMAIN, Hold, QuorumLost, ask_each, resized_among
 from .rules import Versions
@@ -131,14 +131,14 @@ class BlockSlices(SlicedHeal[BlockList, Ranges]):
 
     async def step(self, transaction: Transaction, hold: Hold) -> Copier | None:
         watched, self.watched = self.watched, {}
-        for sink in sorted(self.failed.keys() - hold.members) if hold.settled else ():
+        for sink in sorted(self.failed.keys() - hold.current) if hold.settled else ():
             hold.drop(sink, self.failed[sink])
-        has_sinks = hold.members != hold.seen.keys()
-        if not (hold.settled and hold.seen[min(hold.members)].iatt.is_file and (has_sinks or self.verify)):
+        has_sinks = hold.current != hold.seen.keys()
+        if not (hold.settled and hold.seen[min(hold.current)].iatt.is_file and (has_sinks or self.verify)):
             return None
-        copier = Copier(transaction, hold, min(hold.members))
+        copier = Copier(transaction, hold, min(hold.current))
         copier.begun = self.begun
-        if has_sinks and self.chosen is None and await copier.intact(frozenset(hold.members)) != hold.members:
+        if has_sinks and self.chosen is None and await copier.intact(frozenset(hold.current)) != hold.current:
             return None  # a copy that was edited out of band only seems current
         if not hold.settled:
             raise hold.lost()
@@ -238,7 +238,7 @@ class Slice:
     def __init__(self, heal: BlockSlices, hold: Hold, copier: Copier) -> None:
         self._heal, self._hold, self._copier = heal, hold, copier
         self._sizes = {replica: seen.iatt.size for replica, seen in hold.seen.items()}
-        self._largest = hold.seen[max(hold.members, key=self._sizes.__getitem__)].iatt
+        self._largest = hold.seen[max(hold.current, key=self._sizes.__getitem__)].iatt
         self._size = 0
         """The size that the sinks get."""
         self._began = hold.afr.seams.clock.monotonic()
@@ -251,7 +251,7 @@ class Slice:
 
     @property
     def _sinks(self) -> list[int]:
-        return sorted(self._hold.seen.keys() - self._hold.members)
+        return sorted(self._hold.seen.keys() - self._hold.current)
 
     async def run(self, watched: Collection[int]) -> None:
         """Raise `Pause`, or tell the copier which blocks are left to the recovery."""
@@ -297,10 +297,10 @@ class Slice:
             if heal.is_over or not hold.settled:
                 raise fail(errno.ECANCELED) if heal.is_over else hold.lost()
             work = heal.work
-            if heal.current != hold.members or (work.deferred and self._sinks):
-                heal.current = frozenset(hold.members)
+            if heal.current != hold.current or (work.deferred and self._sinks):
+                heal.current = frozenset(hold.current)
                 work.reconsider()
-            self._size = self._sizes[min(hold.members - resized_among(hold.seen, hold.members))]
+            self._size = self._sizes[min(hold.current - resized_among(hold.seen, hold.current))]
             work.remove(_block_end(self._largest.size), END)
             if not work.todo or not (self._sinks or heal.verify):
                 return
@@ -315,7 +315,7 @@ class Slice:
                     await for_each_block(hold.afr, self._largest, self._seek, self._do_block, ranges, self._should_stop)
 
     def _should_stop(self) -> bool:
-        return self._heal.is_over or self._heal.current != self._hold.members or self._should_yield()
+        return self._heal.is_over or self._heal.current != self._hold.current or self._should_yield()
 
     def _should_yield(self) -> bool:
         heal, now = self._heal, self._hold.afr.seams.clock.monotonic()
@@ -348,13 +348,13 @@ class Slice:
         """End a scrub. One block of each dispute shows which copies are equal. Those that lose become sinks."""
         heal, hold, copier = self._heal, self._hold, self._copier
         starts = [min(ranges)[0] for ranges in heal.work.disputed.values() if ranges]
-        copier.differing = dict.fromkeys(hold.members, Ranges((at, at + copying.BLOCK_BYTES) for at in starts))
-        await keep_equal_members(copier, hold, heal.chosen)
+        copier.differing = dict.fromkeys(hold.current, Ranges((at, at + copying.BLOCK_BYTES) for at in starts))
+        await keep_equal_copies(copier, hold, heal.chosen)
         if hold.settled and (losers := heal.current.intersection(self._sinks)):
             await hold.set_dirty(losers)
             for loser in sorted(losers):
                 hold.keep_dirty(loser)
-            copier.source = min(hold.members or losers)
+            copier.source = min(hold.current or losers)
             for loser in sorted(losers):
                 await copier.begin_overwrite(loser, is_saved=heal.chosen is not None)
             await self._drain()
@@ -371,10 +371,10 @@ class Slice:
     async def _do_block(self, offset: int) -> bool:
         """Compare a block on all copies, and give it to the sinks that lack it. Return whether to continue."""
         heal, hold = self._heal, self._hold
-        if heal.current != hold.members:
+        if heal.current != hold.current:
             return False
         self._quota -= 1
-        source, sinks = hold.afr.choice.of(hold.members, hold.gfid), self._sinks
+        source, sinks = hold.afr.choice.of(hold.current, hold.gfid), self._sinks
         compared = [each for each in sinks if offset < self._sizes[each] and each not in heal.rewriting]
         if sinks and not compared and (data := await self._copier.read_if_undisputed(source, offset)):
             await self._write(sinks, source, data, offset)

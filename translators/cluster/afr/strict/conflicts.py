@@ -48,28 +48,28 @@ class CopiesDiffer(ReplicasDiffer):
         self.groups, self.unknown = groups, unknown
 
 
-async def keep_equal_members(copier: Copier, hold: Hold, chosen: int | None) -> None:
+async def keep_equal_copies(copier: Copier, hold: Hold, chosen: int | None) -> None:
     """Compare the current copies. Keep the only readable version if a majority has it, or else the `chosen` one."""
     groups = await _equal_members(copier, hold)
-    unreadable = {each: block for each, block in copier.unreadable.items() if each in hold.members}
+    unreadable = {each: block for each, block in copier.unreadable.items() if each in hold.current}
     if len(groups) == 1 and (not unreadable or hold.is_majority(groups[0])):
-        hold.members &= groups[0]
-    elif winners := next((group for group in groups if chosen in group & hold.members), None):
-        hold.members &= winners
+        hold.current &= groups[0]
+    elif winners := next((group for group in groups if chosen in group & hold.current), None):
+        hold.current &= winners
     elif groups:
         errors = {replica: fail(block.code) for replica, block in unreadable.items()}
         raise CopiesDiffer(hold.gfid, groups, unknown_among(hold.errors) | errors)
-    elif unreadable and rules.sources(hold.copies) <= hold.members:  # they stay current, and serve their other blocks
+    elif unreadable and rules.sources(hold.copies) <= hold.current:  # they stay current, and serve their other blocks
         raise UnreadableFile.of(hold, unreadable)
     else:  # a dirty copy may be readable
-        hold.members.clear()
+        hold.current.clear()
 
 
 async def _equal_members(copier: Copier, hold: Hold) -> list[frozenset[int]]:
     """Return the groups of equal copies among the current ones that can read all their data."""
     groups, seen = list[frozenset[int]](), hold.seen
-    alone = ambiguous({each: CopyAttributes.from_stat(hold.afr, each, seen[each].iatt) for each in hold.members})
-    while left := sorted(hold.members.difference(copier.unreadable, *groups)):
+    alone = ambiguous({each: CopyAttributes.from_stat(hold.afr, each, seen[each].iatt) for each in hold.current})
+    while left := sorted(hold.current.difference(copier.unreadable, *groups)):
         copier.source = left[0]
         others = [each for each in left[1:] if alone.isdisjoint((each, copier.source))]
         with suppress(QuorumLost):
