@@ -105,8 +105,8 @@ class Overwrite(WholeValue):
         now = await self._find(target.loc)  # that writer may have ended meanwhile
         return now is None or now.gfid != old.gfid or now.nlink <= 1 + in_trash
 
-    async def _begin(self) -> None:
-        await super()._begin()
+    async def _begin(self, small: bytes | None = None) -> None:
+        await super()._begin()  # never inline, since the xattrs are copied through the open file
         if self._target.iatt is not None:  # before the data, which otherwise could be written twice
             await self._keep_owner(self._target.iatt, self._file._opened)
 

@@ -181,7 +181,7 @@ STRICT = (
     Mutant(
         "S08",
         "a read without a lock is not confirmed",
-        returning(Reader, "_confirm", True),
+        returning(Reader, "confirm", True),
         like_released_servers()(by_schedule(f"1 ab: read d/x, a~readv; {WRITE_ON_A}; bc: read d/x")),
     ),
     Mutant(

@@ -76,7 +76,7 @@ def _fsyncdir_does_nothing() -> AbstractContextManager[object]:
 
 
 def _fsyncdir_skips_handles() -> AbstractContextManager[object]:
-    return mock.patch.object(HandlesToSync, "sync", lambda self, disk, fd: setattr(self, "synced", True))
+    return mock.patch.object(HandlesToSync, "sync", lambda self, handles: setattr(self, "synced", True))
 
 
 def _fsync_skips_metadata() -> AbstractContextManager[object]:
