@@ -210,6 +210,10 @@ async def put(volume: Volume, number: int) -> None:
     await volume.put(f"{DATA}/{number}", BLOCK)
 
 
+async def put_stream(volume: Volume, number: int) -> None:
+    await volume.put(f"{DATA}/{number}", [BLOCK])
+
+
 async def move(volume: Volume, number: int) -> None:
     await volume.rename(f"{DATA}/{number}", f"{SIBLING}/{number}")
 
@@ -314,12 +318,13 @@ WORKLOADS: dict[str, tuple[Workload, Counts]] = {
     "write_bytes, existing": (repeated(overwrite), Counts(6.2, 22, 0.1)),
     "unlink": (repeated(unlink), Counts(2.2, 10.5, 0.1)),
     "write and replace": (repeated(replace), Counts(4.2, 17, 0.1)),
-    "durable replace": (repeated(replace_durably), Counts(10.5, 45, 5.3)),
-    "put": (repeated(put), Counts(10.5, 56, 6.8)),
-    "put with if_version": (conditional_puts, Counts(11.2, 56, 6.3)),
+    "durable replace": (repeated(replace_durably), Counts(10.5, 45, 3.3)),
+    "put": (repeated(put), Counts(7.5, 40, 4.5)),
+    "put of a stream": (repeated(put_stream), Counts(10.5, 56, 4.5)),
+    "put with if_version": (conditional_puts, Counts(8.2, 41, 4.3)),
     "put with if_version, after a pause": (
         partial(conditional_puts, calls=4, pause=SETTLE_SECONDS),
-        Counts(12, 82, 8),
+        Counts(9, 67, 6),
     ),
     "move between directories": (repeated(move), Counts(8.6, 30, 6.6)),
     "stat, 16 callers": (repeated(stat, 16), Counts(0.1, 1, 0)),
@@ -328,6 +333,7 @@ WORKLOADS: dict[str, tuple[Workload, Counts]] = {
     "write_bytes, existing, 16 callers": (repeated(overwrite, 16), Counts(0.45, 22, 0.1)),
     "unlink, 16 callers": (repeated(unlink, 16), Counts(0.25, 10.5, 0.1)),
     "write and replace, 16 callers": (repeated(replace, 16), Counts(0.4, 17, 0.1)),
+    "put, 16 callers": (repeated(put, 16), Counts(0.8, 40, 1.8)),
     "listdir of 200": (partial(listing, listdir), Counts(4.1, 14, 0)),
     "scandir of 200": (partial(listing, scandir), Counts(4.1, 14, 0)),
     "pwrite and fsync": (commits, Counts(2.2, 6.6, 1.1)),

@@ -9,11 +9,14 @@ import pytest
 
 import volgraph
 from volgraph import VersionConflictError, testing
+from volgraph.graph import Call, Fd
 from volgraph.translators import Afr, Client, Memory, Server, Trash
 from volgraph.translators.storage import permissions as acl
 from volgraph.vfs.put import Upload
 
 PATH = "/d/file"
+ANOTHER_TOP = "volume new\n type features/locks\n subvolumes mirror\nend-volume\n"
+"""Appended to a spec, this makes a reload replace all nodes."""
 DAY = 24 * 3600
 ACL = acl.packed(
     [
@@ -148,11 +151,14 @@ class Scene:
 
 
 @asynccontextmanager
-async def scene(stack=recommended, servers="abc"):
+async def scene(stack=recommended, servers="abc", reloadable=False):
     made = Scene(servers)
     async with AsyncExitStack() as exits:
 
         def start(host, top):
+            if reloadable and host == "one":
+                made.spec = volgraph.to_spec(top).to_vol()
+                return exits.enter_async_context(volgraph.open(made.spec, seams=made.seams[host], reloadable=True))
             return exits.enter_async_context(volgraph.open(top, seams=made.seams[host]))
 
         def clients():
@@ -201,3 +207,42 @@ async def partitioned_pair_acknowledges_at_most_one_writer():
         await anyio.sleep(5)
         outcomes = [await append(made.one, b"one"), await append(made.two, b"two")]
     assert outcomes.count("stored") < 2, "both writers have replaced the same version"
+
+
+async def concurrent_puts_survive_power_loss(callers=8):
+    """All servers lose power at the moment when a given number of concurrent puts have returned."""
+
+    async def put(path, data):
+        with suppress(OSError):
+            await made.one.put(path, data)
+            if len(stored) < returned:
+                stored.append(path)
+                if len(stored) == returned:
+                    await made.power_loss()
+
+    async with scene() as made:
+        for returned in (1, 3, 5, callers):
+            stored, data = [], b"%d" % returned
+            async with anyio.create_task_group() as group:
+                for number in range(callers):
+                    group.start_soon(put, f"/d/{number}", data)
+                    await anyio.sleep(0.001)
+            for path in stored:
+                assert await made.two.exists(path), f"{path} is lost"
+                assert await made.two.read_bytes(path) == data, f"{path} is outdated"
+
+
+async def reload_and_power_loss_before_the_sync():
+    """The temporary file of a small put keeps its size, but loses its data, and the new graph has not seen it."""
+    sync_inline = Upload._sync_inline
+
+    async def after_the_loss(upload, inline):
+        await made.one.reconfigure(made.spec + ANOTHER_TOP)
+        for disk in made.disks.values():
+            await disk.writev(Call(), Fd(upload._staged.gfid), bytes(len(inline.data)), 0)
+        await sync_inline(upload, inline)
+
+    async with scene(reloadable=True) as made:
+        with mock.patch.object(Upload, "_sync_inline", after_the_loss), suppress(OSError):
+            await made.one.put(PATH, b"new")
+        assert await made.two.read_bytes(PATH) == b"-", "a file that has lost its data was stored"

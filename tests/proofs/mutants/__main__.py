@@ -38,6 +38,7 @@ from tests.proofs.mutants.relays import RELAYS
 from tests.proofs.mutants.resizing import RESIZING
 from tests.proofs.mutants.several_clients import SEVERAL_CLIENTS
 from tests.proofs.mutants.slices import SLICES
+from tests.proofs.mutants.steady import STEADY
 from tests.proofs.mutants.strict import STRICT
 from tests.proofs.mutants.strict_reads import STRICT_READS
 from tests.proofs.mutants.suspects import SUSPECTS
@@ -72,6 +73,7 @@ MUTANTS = tuple(
             *RESIZING,
             *SLICES,
             *NAME_SLICES,
+            *STEADY,
             *STRICT,
             *STRICT_READS,
             *TREES,

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from functools import partial
 
+import anyio
+import anyio.lowlevel
+
 from tests.proofs.mutants.detectors import Mutant
 from tests.proofs.mutants.fencing import by_assertion
 from tests.proofs.mutants.strict import returning, wrapping
 from tests.support import put_scenes
 from tests.support.cluster import replacing_renames
 from volgraph.graph.xdata import PRE_IMAGE_KEY
+from volgraph.translators.cluster.afr.strict.fops import StrictFops
 from volgraph.translators.cluster.unify import backlog, entry_ops, transaction
 from volgraph.vfs.put import Upload, sync_directories
 
@@ -44,6 +48,14 @@ async def skip_unless_new(real, upload):
 
 async def never(real, upload):
     return False
+
+
+def skip_if_another_waits(real, fops, call, fd):
+    return anyio.lowlevel.checkpoint() if fops._unsent_syncs else real(fops, call, fd)
+
+
+async def trust_inline_sync(real, upload, inline):
+    await real(upload, inline._replace(nodes=upload._caller.graph.nodes))
 
 
 def by_scene(events):
@@ -107,5 +119,23 @@ PUT = (
         "a pool replays the removal of a replaced file without a sync",
         returning(backlog, "_sync_replacements"),
         by_assertion("acked-writes-kept", partial(replacing_renames.after_replay, shared=True)),
+    ),
+    Mutant(
+        "U11",
+        "a put that finds a sync of its directory queued does not wait for it",
+        wrapping(StrictFops, "_sync_together", skip_if_another_waits),
+        by_assertion("acked-writes-kept", put_scenes.concurrent_puts_survive_power_loss),
+    ),
+    Mutant(
+        "U12",
+        "a put joins a sync of its directory that was sent before its change",
+        returning(StrictFops, "_close_to_joiners"),
+        by_assertion("acked-writes-kept", put_scenes.concurrent_puts_survive_power_loss),
+    ),
+    Mutant(
+        "U13",
+        "a small put trusts the sync of its file after a reload",
+        wrapping(Upload, "_sync_inline", trust_inline_sync),
+        by_assertion("acked-writes-kept", put_scenes.reload_and_power_loss_before_the_sync),
     ),
 )

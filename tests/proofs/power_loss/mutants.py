@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import tempfile
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any
 from unittest import mock
@@ -26,7 +26,7 @@ from volgraph.translators.storage.posix import Posix
 from volgraph.translators.storage.posix.disk import create, open, recovery
 from volgraph.translators.storage.posix.disk.brick import Brick
 from volgraph.translators.storage.posix.disk.create import Creation
-from volgraph.translators.storage.posix.disk.handles import HandlesToSync, handle_name
+from volgraph.translators.storage.posix.disk.handles import Handles, HandlesToSync, handle_name
 from volgraph.translators.storage.posix.disk.index import XattrWriter
 from volgraph.translators.storage.posix.disk.lockfile import BrickOwner
 from volgraph.translators.storage.posix.disk.paths import Found, Place, Where
@@ -77,6 +77,29 @@ def _fsyncdir_does_nothing() -> AbstractContextManager[object]:
 
 def _fsyncdir_skips_handles() -> AbstractContextManager[object]:
     return mock.patch.object(HandlesToSync, "sync", lambda self, handles: setattr(self, "synced", True))
+
+
+def _handle_paths_are_synced_once() -> AbstractContextManager[object]:
+    sync = Handles.sync
+
+    def mutated(self: Handles, directories: Collection[bytes]) -> None:
+        if self.durable:
+            self.durable.update(directories)
+        sync(self, directories)
+
+    return mock.patch.object(Handles, "sync", mutated)
+
+
+def _handle_paths_are_durable_after_a_failure() -> AbstractContextManager[object]:
+    sync = Handles.sync
+
+    def mutated(self: Handles, directories: Collection[bytes]) -> None:
+        try:
+            sync(self, directories)
+        finally:
+            self.durable.update(directories)
+
+    return mock.patch.object(Handles, "sync", mutated)
 
 
 def _fsync_skips_metadata() -> AbstractContextManager[object]:
@@ -217,6 +240,18 @@ MUTANTS = (
         "fsyncdir does not sync the handles of its entries",
         _fsyncdir_skips_handles,
         (("mkdir", "fsyncdir"),),
+    ),
+    Mutant(
+        "new handle directory",
+        "only the first fsyncdir syncs the path to a handle directory",
+        _handle_paths_are_synced_once,
+        (("mkdir", "fsyncdir", "mkdir with a new handle directory", "fsyncdir"),),
+    ),
+    Mutant(
+        "failed handle sync",
+        "the path to a handle directory counts as durable although its sync has failed",
+        _handle_paths_are_durable_after_a_failure,
+        (("mkdir with a new handle directory", "fsyncdir, refused", "fsyncdir"),),
     ),
     Mutant("fsync", "fsync syncs only the data", _fsync_skips_metadata, (("setxattr", "fsync"),)),
     Mutant("sidecar", "fsync does not sync the sidecar", _sidecar_is_not_synced, (("blame", "fsync"),), "sidecar"),

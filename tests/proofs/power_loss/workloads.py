@@ -7,6 +7,7 @@ import os
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import product
+from unittest import mock
 
 from tests.proofs.power_loss.session import (
     BOOT,
@@ -22,9 +23,11 @@ from tests.proofs.power_loss.session import (
 )
 from tests.proofs.power_loss.view import view
 from volgraph.graph import ROOT_GFID
+from volgraph.graph.runtime.syscalls import Disk
 from volgraph.testing.crash.images import rebuild
 from volgraph.testing.crash.model import Log
 from volgraph.testing.crash.recorder import RecordingDisk, recording
+from volgraph.translators.storage.posix.disk import handles
 
 
 def _with_enospc(call: str, make: Workload = lambda session: session.create("n", "nnn", b"new")) -> Workload:
@@ -58,6 +61,19 @@ def _write_beside_blame(session: Session) -> None:
     session.write_synchronously("a", b"SYNCED")
 
 
+def _fsyncdir_fails_above_handles(session: Session) -> None:
+    """Fail the sync of `.glusterfs/ab`, after that of `.glusterfs/ab/cd` has succeeded."""
+    sync_directory = handles.sync_directory
+
+    def only_inner(disk: Disk, fd: int, path: bytes) -> None:
+        if b"/" not in path:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        sync_directory(disk, fd, path)
+
+    with mock.patch.object(handles, "sync_directory", only_inner):
+        session.fsyncdir()
+
+
 def _unlink_open(session: Session) -> None:
     session.open("bb")
     session.unlink("b")
@@ -73,6 +89,7 @@ OPERATIONS: Mapping[str, Workload] = {
     "create, xattr refused": _with_enospc("setxattr"),
     "mkdir": lambda s: s.mkdir("k", "k"),
     "mkdir inside": lambda s: s.mkdir("d/k", "kk"),
+    "mkdir with a new handle directory": lambda s: s.mkdir("z", "zy"),
     "create in it": lambda s: s.create("k/i", "i", b"inside"),
     "symlink": lambda s: s.symlink("s", "s"),
     "fifo": lambda s: s.mkfifo("d/p", "pp"),
@@ -102,6 +119,7 @@ OPERATIONS: Mapping[str, Workload] = {
     "synchronous write, blamed": _write_beside_blame,
     "fsyncdir": lambda s: s.fsyncdir(),
     "fsyncdir inside": lambda s: s.fsyncdir("d"),
+    "fsyncdir, refused": _fsyncdir_fails_above_handles,
     "save": _save,
     "stop": stop,
 }

@@ -11,6 +11,7 @@ import pytest
 
 from tests.support.protocol.relays import tree_of
 from tests.support.put_scenes import (
+    ANOTHER_TOP,
     EXPECTED,
     PATH,
     append,
@@ -21,9 +22,10 @@ from tests.support.put_scenes import (
     scene,
     under_trash,
 )
-from volgraph import testing
+from volgraph import nothing_changed, testing
 from volgraph.graph import Features
 from volgraph.translators import Memory, Unify
+from volgraph.vfs.put import Upload
 
 STACKS = {
     "recommended": (recommended,),
@@ -198,5 +200,56 @@ def test_temporary_file_is_removed_after_a_brief_outage():
             assert len(await made.two.listdir("/d")) == 2
             await anyio.sleep(15)
             assert await made.two.listdir("/d") == ["file"]
+
+    testing.run(main, 0)
+
+
+def test_failed_sync_of_a_directory_fails_every_put_that_shares_it():
+    async def main():
+        async def put(path):
+            with pytest.raises(OSError):
+                await made.one.put(path, b"data")
+
+        async with scene() as made:
+            failure = OSError(errno.EIO, "injected")
+            with mock.patch.object(Memory, "fsyncdir", side_effect=failure):
+                async with anyio.create_task_group() as group:
+                    for number in range(8):
+                        group.start_soon(put, f"/d/{number}")
+            await anyio.sleep(15)
+            assert await made.two.listdir("/d") == ["file"]
+
+    testing.run(main, 0)
+
+
+def test_small_put_survives_a_reload_before_its_sync():
+    async def main():
+        async def after_a_reload(upload, inline):
+            await made.one.reconfigure(made.spec + ANOTHER_TOP)
+            await sync_inline(upload, inline)
+
+        sync_inline = Upload._sync_inline
+        async with scene(reloadable=True) as made:
+            with mock.patch.object(Upload, "_sync_inline", after_a_reload):
+                version = await made.one.put(PATH, b"new")
+            await made.power_loss()
+            assert await read(made.two) == (b"new", version)
+
+    testing.run(main, 0)
+
+
+def test_small_put_reports_a_temporary_file_that_is_removed_before_its_sync():
+    async def main():
+        async def after_the_removal(upload, inline):
+            await made.temporary_removed()
+            await anyio.sleep(5)
+            await sync_inline(upload, inline)
+
+        sync_inline = Upload._sync_inline
+        async with scene() as made:
+            with mock.patch.object(Upload, "_sync_inline", after_the_removal), pytest.raises(OSError) as caught:
+                await made.one.put(PATH, b"new")
+            assert (caught.value.errno, nothing_changed(caught.value)) == (errno.EIO, True)
+            assert await made.two.read_bytes(PATH) == b"-"
 
     testing.run(main, 0)

@@ -395,6 +395,24 @@ async def test_probe_misses_a_declared_plugin_that_moves_targets_aside_by_suffix
 # --- permissions ------------------------------------------------------------------------------------------------------
 
 
+async def test_small_file_gets_the_group_that_its_directory_passes_on(mirror):
+    await mirror.mkdir("/d")
+    await mirror.chown("/d", 0, 77)
+    await mirror.chmod("/d", 0o2777)
+    await mirror.put("/d/f", b"data")
+    assert ((await mirror.stat("/d/f")).st_gid, await mirror.listdir("/d")) == (77, ["f"])
+
+
+async def test_small_file_keeps_a_mode_that_forbids_its_owner_to_read(mirror):
+    await mirror.chmod("/", 0o777)
+    act_as(mirror, 1000)
+    await mirror.put("/f", b"old")
+    await mirror.chmod("/f", 0o200)
+    await mirror.put("/f", b"new")
+    act_as(mirror, 0)
+    assert (await mirror.read_bytes("/f"), S_IMODE((await mirror.stat("/f")).st_mode)) == (b"new", 0o200)
+
+
 async def access_of(vol, path):
     st, has_acl = await vol.stat(path), acl.ACCESS in await vol.listxattr(path)
     return S_IMODE(st.st_mode), st.st_uid, st.st_gid, has_acl and await vol.getxattr(path, acl.ACCESS)

@@ -1,0 +1,86 @@
+"""The recommended mirror on local directories: Python calls per read, and syncs per `put`."""
+
+import asyncio
+import os
+import sys
+from collections import Counter
+from contextlib import asynccontextmanager, contextmanager
+
+import pytest
+
+import volgraph
+from volgraph.testing import simulated
+from volgraph.translators import Afr, Posix
+
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
+
+BLOCK, CALLS, DEEP = b"x" * 4096, 32, "/srv/app/data"
+
+
+@asynccontextmanager
+async def mirror(directory, build=Afr.recommended):
+    """Yield a volume on three directories, and the list of the paths that its bricks sync."""
+    for name in "abc":
+        (directory / name).mkdir(parents=True, exist_ok=True)
+    seams, synced = simulated(0), []
+    disk = seams.blocking.disk
+    disk.fsync = disk.fdatasync = disk.syncfs = lambda fd: synced.append(os.readlink(f"/proc/self/fd/{fd}"))
+    bricks = [Posix(name, directory=directory / name) for name in "abc"]
+    async with volgraph.open(build("mirror", bricks), seams=seams) as vol:
+        if not await vol.exists(DEEP):
+            await vol.makedirs(DEEP)
+            for number in range(CALLS):
+                await vol.put(f"{DEEP}/{number}", BLOCK)
+        synced.clear()
+        yield vol, synced
+
+
+@contextmanager
+def python_calls():
+    counts = Counter()
+    sys.setprofile(lambda frame, event, argument: counts.update([event]))
+    try:
+        yield counts
+    finally:
+        sys.setprofile(None)
+
+
+async def calls_of(directory, build, operation):
+    """Return the Python calls of an operation on files that this process has seen before."""
+    async with mirror(directory, build) as (vol, _), vol.open(f"{DEEP}/0") as file:
+        for _ in range(3):
+            await asyncio.sleep(3)
+            with python_calls() as counts:
+                for number in range(CALLS):
+                    await operation(vol, file, f"{DEEP}/{number}")
+    return counts["call"] / CALLS
+
+
+READS = {
+    "stat": (lambda vol, file, path: vol.stat(path), 2),
+    "read_bytes": (lambda vol, file, path: vol.read_bytes(path), 2),
+    "pread": (lambda vol, file, path: file.pread(len(BLOCK), 0), 3),
+}
+
+
+@pytest.mark.parametrize("name", READS)
+async def test_read_costs_about_as_much_as_under_the_default_rules(tmp_path, name):
+    operation, factor = READS[name]
+    for owner in ("the one that created the files", "the next one"):
+        strict = await calls_of(tmp_path / "strict", Afr.recommended, operation)
+        assert strict <= factor * await calls_of(tmp_path / "default", Afr, operation), owner
+
+
+@pytest.mark.parametrize(("callers", "syncs_max", "of_directory_max"), [(1, 4.5, 2), (16, 2, 0.75)])
+async def test_puts_sync_only_what_has_changed_and_share_their_directory(
+    tmp_path, callers, syncs_max, of_directory_max
+):
+    async def caller(first):
+        for number in range(first, CALLS, callers):
+            await vol.put(f"{DEEP}/{number}", b"new")
+
+    async with mirror(tmp_path) as (vol, synced):
+        await asyncio.gather(*map(caller, range(callers)))
+        on_a = [path for path in synced if path.startswith(f"{tmp_path}/a/")]
+    assert 1 < len(on_a) / CALLS <= syncs_max
+    assert 0 < sum(path.endswith(DEEP) for path in on_a) / CALLS <= of_directory_max
