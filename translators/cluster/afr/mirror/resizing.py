@@ -1,10 +1,15 @@
-"""The states through which a replica of a strict mirror is added or removed. Nothing here does I/O.
+"""The standings through which a replica of a strict mirror is added or removed. Nothing here does I/O.
 
     ABSENT -> JOINING -> MEMBER -> LEAVING -> ABSENT
 
-A spec is served only if it lists every replica that is not `ABSENT`, and only a `MEMBER` is admitted. Between the two
-steps in each direction, the command waits until all connected clients have registered the new `fingerprint`. So no
-client ever uses a replica that the spec of another omits.
+Each root has three *lists*: the pending keys of the replicas (`members`), the UUIDs of their disks (`identity`), and
+the UUIDs of former disks (`predecessors`). They give each replica a standing on that root. A command changes one root
+at a time, so the roots may disagree. `strict.reconfigure` has the commands.
+
+No client ever uses a replica that the spec of another omits:
+
+- A brick is used only if the spec has every replica that is not `ABSENT` there, and is a `MEMBER` itself (rule 44).
+- Between its two steps, a command waits until all connected clients have registered the new `fingerprint` (rule 45).
 """
 
 from __future__ import annotations
@@ -22,9 +27,11 @@ class Standing(Enum):
     """What one root records about a replica."""
 
     ABSENT = auto()
+    """Neither its key nor a disk is listed."""
     JOINING = auto()
-    """The member list has its key, but no disk is known yet."""
+    """Its key is listed, but no disk yet."""
     MEMBER = auto()
+    """Its disk is listed, and is no predecessor."""
     LEAVING = auto()
     """Its disk is still listed, and also among the predecessors."""
 
@@ -32,18 +39,21 @@ class Standing(Enum):
 def standing(root: Superblock, replica: int, key: str) -> Standing:
     """Return the standing of a replica with this pending key. The root's identity must be in spec order."""
     disk = NO_ID if root.identity is None else root.identity.at(replica)
-    if disk == NO_ID:
-        return Standing.JOINING if key in root.members else Standing.ABSENT
-    return Standing.LEAVING if disk in root.predecessors else Standing.MEMBER
+    if disk != NO_ID:
+        return Standing.LEAVING if disk in root.predecessors else Standing.MEMBER
+    return Standing.JOINING if key in root.members else Standing.ABSENT
 
 
 def is_outside(standings: Iterable[Standing]) -> bool:
-    """Return whether no root expects a replica to have the volume's files, so that it misses no change."""
+    """Return whether no root expects a replica to have the volume's files, so that it is not blamed (rule 44)."""
     return {Standing.ABSENT, Standing.LEAVING}.issuperset(standings)
 
 
 def is_unfinished(standings: Iterable[Standing]) -> bool:
-    return set(standings) not in (set(), {Standing.ABSENT}, {Standing.MEMBER})
+    """Return whether a replica is between the two steps on some root, or the roots disagree about it."""
+    found = set(standings)
+    is_finished = found <= {Standing.ABSENT} or found <= {Standing.MEMBER}
+    return not is_finished
 
 
 def is_leaving_any(root: Superblock) -> bool:

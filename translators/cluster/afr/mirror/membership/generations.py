@@ -229,7 +229,7 @@ class Generations:
             self._monitor.probe(child)
 
     async def _advance_once(self) -> None:
-        """Advance the generation once.
+        """Rule 48: advance the generation once, but never beside the end of a removal.
 
         The end of a removal moves the numbers, and one at the wrong position looks rolled back. So while a replica of a
         strict mirror is leaving, they are stored only under the lock of that command.
