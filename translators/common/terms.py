@@ -143,7 +143,10 @@ CONDITIONS_MAX = 2048
 
 
 def may_search(condition: Condition, directory: Stored, name: bytes) -> bool:
-    """Return whether a directory meets its condition. A recovery changes the names of an intent without a new term."""
+    """Rule 33: return whether a directory meets its condition.
+
+    A recovery changes the names of an intent without a new term.
+    """
     intent = directory.record.intent
     if condition is None:
         return not directory.dirty and intent is None
@@ -230,7 +233,7 @@ SUMMARIES_MAX = 1024
 
 
 def summarize(call: Call, inspect: Inspect) -> bytes:
-    """Return a brick's reply to `SUMMARIES_KEY`."""
+    """Return a brick's reply to `SUMMARIES_KEY`, for rule 35."""
 
     def packed(gfid: Gfid) -> bytes:
         try:

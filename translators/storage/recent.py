@@ -48,7 +48,7 @@ def is_change(values: Mapping[str, bytes]) -> bool:
 
 
 def uses_marks(root_xattrs: Mapping[str, bytes]) -> bool:
-    """Return whether a brick with this root is in use with `strict-writes`. A conversion sets no dirty flags."""
+    """Rule 56: return whether a brick with this root uses `strict-writes`. A conversion sets no dirty flags."""
     return (marker := ModeMarker.read(root_xattrs)) is not None and marker.mode is Mode.STRICT
 
 
@@ -99,7 +99,7 @@ class RecentChanges:
     # --- rule 53: marking --------------------------------------------------------------------------------------------
 
     def need(self, gfid: Gfid, is_new: bool = False) -> bool:
-        """Keep a copy's mark through the next checkpoint. Return whether it has yet to be stored."""
+        """Rule 53: keep a copy's mark through the next checkpoint. Return whether it has yet to be stored."""
         if not self.is_kept or gfid == ROOT_GFID:
             return False
         word, bit = _place(gfid)
@@ -113,12 +113,12 @@ class RecentChanges:
         return is_missing
 
     def mark(self, gfid: Gfid, is_new: bool = False) -> None:
-        """Mark a copy, which blocks unless it is marked. The change must follow before any other fop or checkpoint."""
+        """Rule 53: mark a copy, which may block. The change must follow before any other fop or checkpoint."""
         if self.need(gfid, is_new):
             self.store()
 
     def store(self) -> None:
-        """Make all needed marks durable. Concurrent callers share a sync."""
+        """Rule 53: make all needed marks durable, or else mark everything. Concurrent callers share a sync."""
         with self._writing:
             with self._changing:
                 if (stored := self._stored) is None:
@@ -134,7 +134,7 @@ class RecentChanges:
     # --- rule 54: checkpoints ----------------------------------------------------------------------------------------
 
     def begin_checkpoint(self, dirty: Iterable[Gfid], is_suspect: bool, is_last: bool = False) -> Marks | None:
-        """Return the marks that must stay, or None if nothing can be unmarked. No change follows the last one."""
+        """Rule 54: return the marks that must stay, or None if none can go. No change follows the last checkpoint."""
         if not self.is_kept or self._has_given_up:
             return None
         with self._changing:
@@ -151,7 +151,7 @@ class RecentChanges:
         return self._planned
 
     def end_checkpoint(self, kept: Marks) -> None:
-        """Unmark the rest. Call this after a successful sync of everything that began after `begin_checkpoint`."""
+        """Rule 54: unmark the rest, after a successful sync of everything that began after `begin_checkpoint`."""
         with self._writing:
             if kept is not self._planned or not self.is_kept or self._has_given_up:
                 return
@@ -171,7 +171,7 @@ class RecentChanges:
     # --- rule 55: after a power loss ---------------------------------------------------------------------------------
 
     def restart(self, is_suspect: bool) -> None:
-        """Begin a run with the stored marks."""
+        """Rule 55: begin a run with the stored marks. On a suspect brick, they are those of the unverified copies."""
         self._used, self._planned, self._has_given_up = Marks(), None, False
         self._lost = self._stored.copy() if is_suspect and self._stored is not None else None
 
@@ -184,6 +184,9 @@ class RecentChanges:
         return self._lost
 
     def may_be_lost(self, gfid: Gfid) -> bool:
-        """The root always counts, because its record of the members changes without a dirty flag."""
+        """Rule 55: return whether a suspect brick may have lost a change of this copy.
+
+        The root always counts, because its record of the members changes without a dirty flag.
+        """
         word, bit = _place(gfid)
         return (lost := self.lost) is None or gfid == ROOT_GFID or bool(lost.get(word, 0) & bit)
