@@ -27,7 +27,7 @@ from ..mirror.replica_set import ReplicaSet
 from . import copying, rules, slices
 from .conflict_record import may_count_votes
 from .conflicts import keep_equal_copies, preserve_tie
-from .copying import Copier, DamagedSink, checksum, for_each_block
+from .copying import Copier, DamagedSink, checksum, for_each_block, is_zeros
 from .holds import DOMAIN, Hold, QuorumLost, ask_each, resized_among
 from .rules import Versions
 from .slices import Pause, SlicedHeal, Worklist
@@ -45,6 +45,8 @@ SCAN_SECONDS = 5.0
 """The longest comparison between two polls. A watch becomes coarser as it collects ranges."""
 TURN_DOMAIN = f"{DOMAIN}:slices"
 TURN_POLL_SECONDS = 0.5
+NO_VERSION: Versions = frozenset()
+"""The versions of a block that no current copy can read."""
 
 
 def _block_start(offset: int) -> int:
@@ -56,7 +58,10 @@ def _block_end(offset: int) -> int:
 
 
 class BlockList(Worklist):
-    """The blocks of a file in which its watched copies may differ. A sink counts as padded with zeros."""
+    """The blocks of a file in which its watched copies may differ. A sink counts as padded with zeros.
+
+    A block that is in none of `todo`, `deferred` and `disputed` was equal on all copies when it was last seen.
+    """
 
     def __init__(self) -> None:
         self.todo = Ranges.everything()
@@ -76,21 +81,24 @@ class BlockList(Worklist):
         return self.todo.total
 
     def add(self, ranges: Iterable[tuple[int, int]]) -> None:
+        """List these blocks, and forget their votes."""
         for start, end in ranges:
             self.todo.add(start, end)
             for each in (self.withheld, *self.disputed.values()):
                 each.remove(start, end)
 
     def defer(self, changed: Ranges) -> None:
+        """Rule 38: put changed blocks aside until there is something to repair. Disputed ones need a new vote now."""
         for start, end in changed:
             self.deferred.add(start, end)
         for start, end in self.all_disputed():
             self.add(changed.between(start, end))
 
     def reconsider(self) -> None:
-        """List again what was put aside, since other copies are current now."""
+        """List again what was put aside, since the current copies or the verdicts have changed."""
         self.add(chain(self.all_disputed(), self.deferred))
-        self.deferred, self._total_at_pause = Ranges(), math.inf
+        self.deferred = Ranges()
+        self._total_at_pause = math.inf  # the writers have not caused this growth
 
     def remove(self, start: int, end: int) -> None:
         self.todo.remove(start, end)
@@ -110,9 +118,17 @@ class BlockList(Worklist):
     def all_disputed(self) -> Ranges:
         return Ranges(chain(*self.disputed.values()))
 
+    def readable_disputes(self) -> dict[Versions, Ranges]:
+        """Return a snapshot of the disputed blocks that some current copy can read."""
+        return {versions: Ranges(each) for versions, each in self.disputed.items() if each and versions != NO_VERSION}
+
 
 class BlockSlices(SlicedHeal[BlockList, Ranges]):
-    """The heal of a file. `watched` is empty during a slice, so an interrupted one forgets everything."""
+    """The heal of a file. Its invariants, besides those of `SlicedHeal`:
+
+    - `watched` is empty during a slice, so the slice after an interrupted one begins with all blocks.
+    - A sink gets a disputed block only if it is `arbitrated` with the same versions (rule 42).
+    """
 
     subject, new_worklist = RANGES, BlockList
 
@@ -123,24 +139,32 @@ class BlockSlices(SlicedHeal[BlockList, Ranges]):
         self.arbitrated: dict[Versions, Ranges] = {}
         """The disputed blocks that the sinks may be given, since any tie is recorded."""
         self.may_count = True
+        """Whether the last arbitration found that rule 43 allows a vote."""
         self.rewriting: set[int] = set()
         """The sinks that get every block, because their sync has failed."""
         self.emptied: set[int] = set()
+        """The sinks that have been emptied by rule 30. If one refuses a write again, it leaves the hold."""
         self.has_turn = False
         """The copies were synced without the lock, and no other healer is known to work on the sinks."""
 
     async def step(self, transaction: Transaction, hold: Hold) -> Copier | None:
         watched, self.watched = self.watched, {}
-        for sink in sorted(self.failed.keys() - hold.current) if hold.settled else ():
+        if not hold.settled:
+            return None
+        for sink in sorted(self.failed.keys() - hold.current):
             hold.drop(sink, self.failed[sink])
+        if not hold.seen[min(hold.current)].iatt.is_file:
+            return None
         has_sinks = hold.current != hold.seen.keys()
-        if not (hold.settled and hold.seen[min(hold.current)].iatt.is_file and (has_sinks or self.verify)):
+        if not has_sinks and not self.verify:
             return None
         copier = Copier(transaction, hold, min(hold.current))
         copier.begun = self.begun
-        if has_sinks and self.chosen is None and await copier.intact(frozenset(hold.current)) != hold.current:
-            return None  # a copy that was edited out of band only seems current
-        if not hold.settled:
+        if has_sinks and self.chosen is None:
+            intact = await copier.intact(frozenset(hold.current))
+            if intact != hold.current:  # a copy that was edited out of band only seems current
+                return None
+        if not hold.settled:  # a replica has failed meanwhile
             raise hold.lost()
         await Slice(self, hold, copier).run(watched.keys())
         return copier
@@ -148,30 +172,31 @@ class BlockSlices(SlicedHeal[BlockList, Ranges]):
     # --- between slices -----------------------------------------------------------------------------------------------
 
     async def between_slices(self, turn: AsyncExitStack) -> None:
-        if not self.work.todo:
+        if not self.work.todo:  # the slice has paused only for its disputes
             await self._arbitrate()
         elif self.sinks and not self.has_turn:
             await self._wait_for_turn(turn, self.sinks)
             await self.sync()
         if not self.watched:
             return
-        may_scan = not self.sinks or (self.is_contended and not self.rewriting)  # otherwise it would be compared twice
-        if await self.pause(may_scan) and self.is_contended and self.sinks:
+        # A block that differs is compared again in a slice, so a heal scans only to spare writers.
+        spares_writers = self.is_contended and not self.rewriting  # a rewrite needs the equal blocks too
+        has_paused = await self.pause(may_scan=not self.sinks or spares_writers)
+        if has_paused and self.is_contended and self.sinks:  # rule 40: leave little to sync under the lock
             await self.sync()
 
     async def _wait_for_turn(self, turn: AsyncExitStack, sinks: Collection[int]) -> None:
-        """Two healers would each take the other's writes for changes. The lock is on a sink, which both reach.
-
-        A throttled heal only waits for it, so that a faster one can take over.
-        """
-        afr, lock, self.has_turn = self.afr, InodeLock(Loc(self.gfid), Flock()), True
-        call, first = afr.replicas.own_call().with_xdata(Request.PLAIN.xdata), afr.replicas.in_order(sinks)[:1]
+        """Rule 40: take turns with other healers, since each would take the other's writes for changes."""
+        afr, lock = self.afr, InodeLock(Loc(self.gfid), Flock())
+        self.has_turn = True  # even if the lock fails, since it only saves work
+        call = afr.replicas.own_call().with_xdata(Request.PLAIN.xdata)
+        first_sink = afr.replicas.in_order(sinks)[:1]  # every healer of that sink reaches it
         filled = min(iatt.size for iatt in self.watched.values())
         with best_effort(log):
             while True:
                 with ignoring(log, errno.EAGAIN):
-                    await turn.enter_async_context(held(afr, first, call, lock, TURN_DOMAIN, wait=False))
-                    if self.progress.pace.is_limited:
+                    await turn.enter_async_context(held(afr, first_sink, call, lock, TURN_DOMAIN, wait=False))
+                    if self.progress.pace.is_limited:  # let a faster heal take over
                         await turn.aclose()
                     return
                 await afr.seams.clock.sleep(TURN_POLL_SECONDS)
@@ -197,8 +222,10 @@ class BlockSlices(SlicedHeal[BlockList, Ranges]):
     async def scan(self) -> None:
         """Rule 38: take the blocks that are equal off the worklist. The next poll adds those that change meanwhile."""
         afr, work, pace, now = self.afr, self.work, self.progress.pace, self.afr.seams.clock.monotonic
-        call, fd, file = afr.replicas.own_call(), Fd(self.gfid), self.watched[min(self.current & self.watched.keys())]
-        limit, deadline = _block_start(min(iatt.size for iatt in self.watched.values())), now() + SCAN_SECONDS
+        call, fd = afr.replicas.own_call(), Fd(self.gfid)
+        file = self.watched[min(self.current & self.watched.keys())]
+        limit = _block_start(min(iatt.size for iatt in self.watched.values()))  # only blocks that all have in full
+        deadline = now() + SCAN_SECONDS
 
         async def seek(start: int, end: int) -> int:
             found = await self._ask_all(lambda node: next_data([(node, call, fd)], start, end))
@@ -207,33 +234,53 @@ class BlockSlices(SlicedHeal[BlockList, Ranges]):
         async def compare(offset: int) -> bool:
             sums = set(await self._ask_all(lambda node: checksum(call, fd, offset, node), *copying.UNREADABLE))
             is_equal = len(sums) == 1 and None not in sums
-            (work if is_equal else work.unscanned).remove(offset, offset + copying.BLOCK_BYTES)
+            if is_equal:
+                work.remove(offset, offset + copying.BLOCK_BYTES)
+            else:  # without the lock, a difference proves nothing
+                work.unscanned.remove(offset, offset + copying.BLOCK_BYTES)
             pace.account_bytes(copying.BLOCK_BYTES)
             return not pace.is_due(now())
 
-        while now() < deadline and (ranges := [*work.unscanned.between(0, limit)]):
+        while now() < deadline:
+            ranges = [*work.unscanned.between(0, limit)]
+            if not ranges:
+                return
             await for_each_block(afr, file, seek, compare, ranges, lambda: now() >= deadline)
             await pace.rest(afr)
 
     def needs_arbitration(self) -> bool:
         """Return whether a block is withheld although some current copy can read it."""
-        return self.work.withheld.total > self.work.disputed.get(frozenset(), Ranges()).total
+        unreadable = self.work.disputed.get(NO_VERSION, Ranges())  # these are always withheld
+        return self.work.withheld.total > unreadable.total
 
     async def _arbitrate(self) -> None:
-        """Rules 42 and 43: record and save the ties among the disputed blocks, and list all for the sinks."""
-        disputed = {versions: Ranges(ranges) for versions, ranges in self.work.disputed.items() if versions and ranges}
+        """Rule 42: record and save the ties among the disputed blocks, and only then list all for the sinks."""
+        disputed = self.work.readable_disputes()
         self.may_count = await may_count_votes(self.afr, self.gfid)
-        if ties := {versions: ranges for versions, ranges in disputed.items() if not self.winners(versions)}:
+        ties = {versions: ranges for versions, ranges in disputed.items() if not self.winners(versions)}
+        if ties:
             await preserve_tie(self.afr, self.gfid, ties)
         self.arbitrated = disputed
         self.work.reconsider()
 
     def winners(self, versions: Versions) -> frozenset[int]:
-        return rules.winners(versions) if self.may_count or len(versions) == 1 else frozenset()
+        """Rule 43: return the copies that win the vote on a block. In a recorded conflict, any difference is a tie."""
+        if len(versions) > 1 and not self.may_count:
+            return frozenset()
+        return rules.winners(versions)
 
 
 class Slice:
-    """The work under one hold (rule 37). A replica that fails leaves it, and the rest continue while it is settled."""
+    """The work on a file under one hold.
+
+    Invariants:
+
+    - A block leaves the worklist only when all copies in the hold have it, or it is noted as disputed. If a sink has
+      to be emptied, all blocks are listed again.
+    - Blocks come from the copies that are current in this hold. If those change, the disputes are decided again.
+    - A sink is flagged as partial before its first write (rule 37), and never votes (rule 41).
+    - A replica that fails leaves the hold. The rest continue while the file is settled.
+    """
 
     def __init__(self, heal: BlockSlices, hold: Hold, copier: Copier) -> None:
         self._heal, self._hold, self._copier = heal, hold, copier
@@ -244,9 +291,15 @@ class Slice:
         self._began = hold.afr.seams.clock.monotonic()
         self._quota = SLICE_BLOCKS_MIN
         """The number of blocks to do, however long they take."""
-        self._was_watched = self._has_writers = self._must_keep_hold = False
+        self._was_watched = False
+        """The slice has begun with a poll that all copies answered."""
+        self._has_writers = False
+        self._must_keep_hold = False
+        """A replica cannot watch, so this slice is the last (rule 36)."""
         self._first_sinks = self._sinks
-        self._prepared, self._damaged = set[int](), set[int]()
+        self._prepared: set[int] = set()
+        self._damaged: set[int] = set()
+        """The sinks that have refused a write, and are still to be emptied."""
         self._preparing: ReplyFuture[None] | None = None
 
     @property
@@ -254,36 +307,49 @@ class Slice:
         return sorted(self._hold.seen.keys() - self._hold.current)
 
     async def run(self, watched: Collection[int]) -> None:
-        """Raise `Pause`, or tell the copier which blocks are left to the recovery."""
-        heal, hold, copier = self._heal, self._hold, self._copier
+        """Raise `Pause`, or leave the copier ready for the recovery that ends the heal."""
+        heal, hold = self._heal, self._hold
         await self._catch_up(watched)
         await self._drain()
         if heal.verify and (heal.chosen is not None or not self._sinks):
             await self._exclude_losers()
-        if hold.settled and self._sinks and heal.needs_arbitration():
+        if hold.settled and self._sinks and heal.needs_arbitration():  # rule 42: that happens outside the hold
             await self._watch()
             raise Pause(heal)
-        disputed, withheld = Ranges(chain(heal.work.all_disputed(), heal.work.deferred)), heal.work.withheld
+        await self._hand_over()
+
+    async def _hand_over(self) -> None:
+        """Rule 40: give the copier the blocks that may still differ, so that the recovery compares no others."""
+        heal, hold, copier = self._heal, self._hold, self._copier
+        on_current = Ranges(chain(heal.work.all_disputed(), heal.work.deferred))
+        on_sinks = heal.work.withheld
         if self._size < self._largest.size:  # the recovery might choose a larger source
-            withheld.add(_block_start(self._size), END)
-        copier.differing = {each: disputed if each in heal.current else withheld for each in hold.seen}
-        copier.has_dissent = hold.settled and any(versions and each for versions, each in heal.work.disputed.items())
-        for sink in sorted(heal.rewriting) if not withheld else ():
+            on_sinks.add(_block_start(self._size), END)
+        copier.differing = {each: on_current if each in heal.current else on_sinks for each in hold.seen}
+        copier.has_dissent = hold.settled and bool(heal.work.readable_disputes())
+        if on_sinks:  # a rewrite has not covered every block, so the recovery repeats it
+            return
+        for sink in sorted(heal.rewriting):
             with suppress(QuorumLost):
                 await copier.end_rewrite(sink)
 
     async def _catch_up(self, watched: Collection[int]) -> None:
-        """Bring the worklist up to date. A rewrite is watched from its start, since a sync may fail again."""
+        """Rule 37: begin with a poll, and list the blocks that have changed, or all if that is unknown."""
         heal, hold = self._heal, self._hold
-        changes = await heal.poll(hold) if watched or self._copier.failed_syncs else {}
+        changes: dict[int, Ranges] = {}
+        if watched or self._copier.failed_syncs:  # a rewrite is watched from its start, since a sync may fail again
+            changes = await heal.poll(hold)
         self._was_watched = bool(changes)
         is_known = self._was_watched and all(each in watched and not changes[each].is_everything for each in changes)
-        if not is_known or self._copier.failed_syncs != heal.rewriting & hold.live:
-            heal.work, heal.rewriting, heal.is_catching_up = BlockList(), set(), False
+        has_same_rewrites = self._copier.failed_syncs == heal.rewriting & hold.live
+        if not is_known or not has_same_rewrites:
+            heal.work, heal.rewriting = BlockList(), set()
+            heal.is_catching_up = False
             return
         changed = Ranges((_block_start(start), _block_end(end)) for start, end in chain(*changes.values()))
         self._has_writers = bool(changed)
-        if self._sinks or heal.chosen is not None:
+        has_repairs = self._sinks or heal.chosen is not None
+        if has_repairs:
             heal.work.add(changed)
         else:
             heal.work.defer(changed)
@@ -294,15 +360,17 @@ class Slice:
         heal, hold = self._heal, self._hold
         while True:
             await self._restart_sinks()
-            if heal.is_over or not hold.settled:
-                raise fail(errno.ECANCELED) if heal.is_over else hold.lost()
+            if heal.is_over:
+                raise fail(errno.ECANCELED)
+            if not hold.settled:
+                raise hold.lost()
             work = heal.work
             if heal.current != hold.current or (work.deferred and self._sinks):
                 heal.current = frozenset(hold.current)
                 work.reconsider()
             self._size = self._sizes[min(hold.current - resized_among(hold.seen, hold.current))]
             work.remove(_block_end(self._largest.size), END)
-            if not work.todo or not (self._sinks or heal.verify):
+            if not work.todo or not self._has_purpose():
                 return
             if self._should_yield():
                 await self._watch()
@@ -314,30 +382,38 @@ class Slice:
                 with suppress(QuorumLost):
                     await for_each_block(hold.afr, self._largest, self._seek, self._do_block, ranges, self._should_stop)
 
+    def _has_purpose(self) -> bool:
+        """A heal ends with its last sink, but a scrub compares the current copies too."""
+        return bool(self._sinks) or self._heal.verify
+
     def _should_stop(self) -> bool:
         return self._heal.is_over or self._heal.current != self._hold.current or self._should_yield()
 
     def _should_yield(self) -> bool:
+        """Rule 39: return whether the slice should end."""
         heal, now = self._heal, self._hold.afr.seams.clock.monotonic()
         if self._must_keep_hold:
             return False
-        if not heal.has_turn and self._largest.size > SYNC_BLOCKS * copying.BLOCK_BYTES and self._sinks:
+        is_large = self._largest.size > SYNC_BLOCKS * copying.BLOCK_BYTES
+        if is_large and self._sinks and not heal.has_turn:
             return True  # the first record to be stored would sync all that writers have left in the cache
         if self._quota > 0:
             return False
-        seconds = slices.SLICE_SECONDS if self._is_contended() or not self._sinks else IDLE_SLICE_SECONDS
+        is_brief = self._is_contended() or not self._sinks  # a scrub can continue without the lock
+        seconds = slices.SLICE_SECONDS if is_brief else IDLE_SLICE_SECONDS
         return now - self._began >= seconds or heal.progress.pace.is_due(now)
 
     def _is_contended(self) -> bool:
         return self._has_writers or self._heal.holds.is_wanted(self._hold)
 
     async def _watch(self) -> None:
-        """Discard this slice's own changes, and leave the next one what it needs."""
+        """Rule 37: end with a poll, which discards this slice's own writes and begins the next watch."""
         heal, hold = self._heal, self._hold
         changes = await heal.poll(hold)
         if not hold.settled:
             raise hold.lost()
-        if self._was_watched and any(each.is_everything for each in changes.values()):
+        has_lost_watch = self._was_watched and any(each.is_everything for each in changes.values())
+        if has_lost_watch:  # a sync may have failed, and lost this slice's writes
             heal.work, heal.rewriting = BlockList(), set()
         heal.watched = {each: hold.seen[each].iatt for each in changes}
         heal.note_failures(hold, self._first_sinks)
@@ -350,7 +426,8 @@ class Slice:
         starts = [min(ranges)[0] for ranges in heal.work.disputed.values() if ranges]
         copier.differing = dict.fromkeys(hold.current, Ranges((at, at + copying.BLOCK_BYTES) for at in starts))
         await keep_equal_copies(copier, hold, heal.chosen)
-        if hold.settled and (losers := heal.current.intersection(self._sinks)):
+        losers = heal.current.intersection(self._sinks)
+        if hold.settled and losers:
             await hold.set_dirty(losers)
             for loser in sorted(losers):
                 hold.keep_dirty(loser)
@@ -364,7 +441,8 @@ class Slice:
     async def _seek(self, start: int, end: int) -> int:
         hold, fd = self._hold, Fd(self._hold.gfid)
         found = await hold.round(hold.seen, lambda each: next_data([(hold.node(each), hold.call, fd)], start, end))
-        if (offset := self._heal.work.skip_hole(start, min(found.values(), default=start), end)) >= end:
+        offset = self._heal.work.skip_hole(start, min(found.values(), default=start), end)
+        if offset >= end:  # a range without data counts as one block
             self._quota -= 1
         return offset
 
@@ -374,54 +452,66 @@ class Slice:
         if heal.current != hold.current:
             return False
         self._quota -= 1
-        source, sinks = hold.afr.choice.of(hold.current, hold.gfid), self._sinks
+        source = hold.afr.choice.of(hold.current, hold.gfid)
+        sinks = self._sinks
         compared = [each for each in sinks if offset < self._sizes[each] and each not in heal.rewriting]
-        if sinks and not compared and (data := await self._copier.read_if_undisputed(source, offset)):
+        data = None
+        if sinks and not compared:  # every sink needs the block, so read it in place of its checksum
+            data = await self._copier.read_if_undisputed(source, offset)
+        if data:
             await self._write(sinks, source, data, offset)
         else:
-            await self._vote(await self._copier.checksums([*heal.current, *compared], offset), offset)
+            sums = await self._copier.checksums([*heal.current, *compared], offset)
+            await self._vote(sums, offset)
         heal.work.finish_block(offset)
         if not heal.is_catching_up:  # or each pause for the rate would cause a longer one
             heal.progress.pace.account_bytes(min(copying.BLOCK_BYTES, self._largest.size - offset))
-        return not self._damaged and bool(self._sinks or heal.verify)
+        return not self._damaged and self._has_purpose()
 
     async def _vote(self, sums: Mapping[int, bytes | None], offset: int) -> None:
         """Rule 41: give the sinks the winning version of a block. A disputed one waits for its arbitration."""
         heal, end = self._heal, offset + copying.BLOCK_BYTES
         versions = rules.versions_of(sums, heal.current)
         is_disputed = versions != {heal.current}
-        if is_disputed and offset not in heal.arbitrated.get(versions, ()):
+        is_arbitrated = offset in heal.arbitrated.get(versions, ())
+        if is_disputed and not is_arbitrated:
             heal.work.withheld.add(offset, end)
         elif self._sinks and offset < self._size:
             source = await self._supplier(versions, sums, offset)
-            if sinks := [each for each in self._sinks if sums.get(each) != sums[source]]:
-                await self._write(sinks, source, await self._copier.supply_block(source, sinks, offset), offset)
+            lacking = [each for each in self._sinks if sums.get(each) != sums[source]]
+            if lacking:
+                data = await self._copier.supply_block(source, lacking, offset)
+                await self._write(lacking, source, data, offset)
         if is_disputed:
             heal.work.disputed[versions].add(offset, end)
 
     async def _supplier(self, versions: Versions, sums: Mapping[int, bytes | None], offset: int) -> int:
-        """Return the current copy whose block the sinks get. In a tie, one that is cut short counts as zeroed."""
+        """Return the current copy whose block the sinks get: a winner, or after a tie the guess of rule 42."""
         if winners := self._heal.winners(versions):
             return self._hold.afr.choice.of(winners, self._hold.gfid)
         voters = sorted(chain(*versions))
         blocks = {each: await self._copier.read_block(each, offset) or b"" for each in voters}
         length = min(copying.BLOCK_BYTES, self._size - offset)
-        zeros = [each for each, data in blocks.items() if len(data) < length or data == bytes(len(data))]
-        return rules.guess(versions, zeros, [each for each in voters if sums[each] in map(sums.get, self._sinks)])
+        zeros = [each for each, data in blocks.items() if is_zeros(data) or len(data) < length]  # or cut short
+        sink_sums = [sums.get(sink) for sink in self._sinks]
+        like_sink = [each for each in voters if sums[each] in sink_sums]
+        return rules.guess(versions, zeros, like_sink)
 
     async def _write(self, sinks: Collection[int], source: int, data: bytes, offset: int) -> None:
         heal, hold, copier = self._heal, self._hold, self._copier
         data = data.ljust(min(copying.BLOCK_BYTES, self._size - offset), b"\0")
         for sink in sinks:
-            if offset < self._sizes[sink] or data != bytes(len(data)):
-                try:
-                    await self._prepare(sink, source)
-                    await copier.write_block(sink, data, offset, may_refuse=sink not in heal.emptied)
-                except DamagedSink:
-                    self._damaged.add(sink)
+            if offset >= self._sizes[sink] and is_zeros(data):  # it stays a hole
+                continue
+            try:
+                await self._prepare(sink, source)
+                await copier.write_block(sink, data, offset, may_refuse=sink not in heal.emptied)
+            except DamagedSink:
+                self._damaged.add(sink)
         heal.unsynced += 1
-        if heal.unsynced >= SYNC_BLOCKS and not self._must_keep_hold:
-            call, heal.unsynced = hold.call.with_xdata(Rewrite.CONTINUE.xdata), 0
+        if heal.unsynced >= SYNC_BLOCKS and not self._must_keep_hold:  # rule 40
+            heal.unsynced = 0
+            call = hold.call.with_xdata(Rewrite.CONTINUE.xdata)
             await hold.round(hold.seen, lambda each: hold.node(each).fsync(call, Fd(hold.gfid), 0))
 
     # --- sinks --------------------------------------------------------------------------------------------------------
@@ -446,7 +536,8 @@ class Slice:
     async def _restart_sinks(self) -> None:
         """List all blocks again for a sink that has to be emptied, or whose sync has failed."""
         heal, hold, copier = self._heal, self._hold, self._copier
-        for sink in self._sinks if hold.settled else ():
+        sinks = self._sinks if hold.settled else []
+        for sink in sinks:
             with suppress(QuorumLost):
                 if sink in copier.failed_syncs - heal.rewriting:
                     await copier.announce(sink, Rewrite.BEGIN)
@@ -454,6 +545,7 @@ class Slice:
                     heal.rewriting.add(sink)
                 if sink in self._damaged:
                     await copier.resize(sink, 0)
-                    heal.work, self._sizes[sink] = BlockList(), 0
+                    self._sizes[sink] = 0
+                    heal.work = BlockList()
                     heal.emptied.add(sink)
         self._damaged.clear()
