@@ -42,7 +42,7 @@ def counting_batches():
         counts["dropped files"] += len(files) - len(self._files)
         for file in self._files.values():
             if not file.sinks:
-                counts["equal files" if file.current else "unsettled files"] += 1
+                counts["equal files" if file.unflagged else "unsettled files"] += 1
             else:
                 is_filled = all(file.seen[each].copy.record.partial for each in file.sinks)
                 counts["filled files" if is_filled else "overwritten files"] += 1
