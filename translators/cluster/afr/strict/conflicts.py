@@ -10,6 +10,7 @@ import errno
 import os
 import posixpath
 import stat
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -49,13 +50,18 @@ class CopiesDiffer(ReplicasDiffer):
 
 
 async def keep_equal_copies(copier: Copier, hold: Hold, chosen: int | None) -> None:
-    """Compare the current copies. Keep the only readable version if a majority has it, or else the `chosen` one."""
-    groups = await _equal_members(copier, hold)
+    """Compare the current copies, and leave those of one version current. Raise `CopiesDiffer` if none is `chosen`.
+
+    The only readable version needs no choice, if all current copies or a majority of the replicas have it.
+    """
+    groups = await _equal_groups(copier, hold)
     unreadable = {each: block for each, block in copier.unreadable.items() if each in hold.current}
-    if len(groups) == 1 and (not unreadable or hold.is_majority(groups[0])):
+    is_undisputed = len(groups) == 1 and (not unreadable or hold.is_majority(groups[0]))
+    chosen_group = next((group for group in groups if chosen in group & hold.current), None)
+    if is_undisputed:
         hold.current &= groups[0]
-    elif winners := next((group for group in groups if chosen in group & hold.current), None):
-        hold.current &= winners
+    elif chosen_group is not None:
+        hold.current &= chosen_group
     elif groups:
         errors = {replica: fail(block.code) for replica, block in unreadable.items()}
         raise CopiesDiffer(hold.gfid, groups, unknown_among(hold.errors) | errors)
@@ -65,13 +71,13 @@ async def keep_equal_copies(copier: Copier, hold: Hold, chosen: int | None) -> N
         hold.current.clear()
 
 
-async def _equal_members(copier: Copier, hold: Hold) -> list[frozenset[int]]:
+async def _equal_groups(copier: Copier, hold: Hold) -> list[frozenset[int]]:
     """Return the groups of equal copies among the current ones that can read all their data."""
     groups, seen = list[frozenset[int]](), hold.seen
     alone = ambiguous({each: CopyAttributes.from_stat(hold.afr, each, seen[each].iatt) for each in hold.current})
-    while left := sorted(hold.current.difference(copier.unreadable, *groups)):
-        copier.source = left[0]
-        others = [each for each in left[1:] if alone.isdisjoint((each, copier.source))]
+    while ungrouped := sorted(hold.current.difference(copier.unreadable, *groups)):
+        copier.source = ungrouped[0]
+        others = [each for each in ungrouped[1:] if each not in alone and copier.source not in alone]
         with suppress(QuorumLost):
             equal = [each for each in others if await copier.is_equal(each)]
             if await copier.is_readable():
@@ -86,25 +92,23 @@ async def choose_source(
     unknown: Mapping[int, OSError],
     resolution: Resolution | None,
 ) -> int | None:
-    """Choose among groups of equal copies, and save the others. Return None if the operator has to decide.
+    """Rule 43: choose among groups of equal copies, and save the others. Return None if the operator has to decide.
 
-    Without a named source, the largest group wins, unless a heal may have enlarged it after a tie (rule 43). No other
-    rule applies, as a partial copy has any size and mtime.
+    Without a named source, the largest group wins, unless a heal may have enlarged it after a tie. Nothing else
+    decides, as a partial copy has any size and mtime.
     An `unknown` copy could not be compared. It may belong to any group, or be a version that nothing would save.
     """
     choices = {afr.replicas.name_of(replica): group for group in groups for replica in group}
     winners, *others = sorted(groups, key=len, reverse=True)
-    is_outvoted = bool(others) and len(winners) > len(others[0]) + len(unknown)
+    has_clear_lead = bool(others) and len(winners) > len(others[0]) + len(unknown)
     if resolution is not None and resolution.source in choices:
         if unknown and not resolution.discard:
-            error = unchecked_error(afr, unknown)
-            if all(each.errno in DAMAGED for each in unknown.values()):  # no later attempt would succeed
-                advice = "back up the file on each disk, then resolve with --discard"
-                error = OSError(error.errno, f"{error.strerror}: a damaged copy cannot be saved; {advice}")
-            raise error
-        winners, why = choices[resolution.source], "the operator has chosen it"
-    elif is_outvoted and await may_count_votes(afr, found.gfid):
-        why, resolution = "most copies agree with it", None
+            raise _cannot_save(afr, unknown)
+        winners = choices[resolution.source]
+        why = "the operator has chosen it"
+    elif has_clear_lead and await may_count_votes(afr, found.gfid):
+        resolution = None  # it names none of these copies, so its `discard` does not apply
+        why = "most copies agree with it"
     elif resolution is None:
         return None
     else:
@@ -117,11 +121,23 @@ async def choose_source(
     return source
 
 
+def _cannot_save(afr: ReplicaSet, unknown: Mapping[int, OSError]) -> OSError:
+    error = unchecked_error(afr, unknown)
+    if all(each.errno in DAMAGED for each in unknown.values()):  # no later attempt would succeed
+        advice = "back up the file on each disk, then resolve with --discard"
+        return OSError(error.errno, f"{error.strerror}: a damaged copy cannot be saved; {advice}")
+    return error
+
+
 async def preserve_tie(afr: ReplicaSet, gfid: Gfid, ties: Mapping[rules.Versions, Ranges]) -> None:
     """Rule 42: record a tie, and save each version of the disputed blocks in a file that has no other data."""
     await record_tie(afr, gfid)
-    for replica in sorted({min(group) for versions in ties for group in versions}):
-        blocks = Ranges(chain(*[ranges for versions, ranges in ties.items() if replica in map(min, versions)]))
+    to_save = defaultdict[int, list[Ranges]](list)
+    for versions, ranges in ties.items():
+        for group in versions:
+            to_save[min(group)].append(ranges)  # one copy stands for its version
+    for replica in sorted(to_save):
+        blocks = Ranges(chain(*to_save[replica]))
         try:
             found = await afr.fencing.ask(replica, lambda node: node.fstat(afr.replicas.own_call(), Fd(gfid)))
             await _save(afr, replica, found.iatt, blocks)
@@ -193,15 +209,19 @@ async def _save(afr: ReplicaSet, replica: int, iatt: Iatt, blocks: Ranges | None
     """Store one replica's data, or some blocks, as a new file. Only its owner has access, since no ACL is copied."""
     node, call, gfid = afr.children[replica], afr.replicas.own_call(), afr.seams.new_gfid()
     place = await GfidLocator().find(node, call, iatt.gfid)
-    for name in conflict_names(afr, node.name + BLOCKS_TAG if blocks else node.name, place.name):
-        if (saved := await find_on(afr, call, loc := Loc(parent=place.parent, name=name))) is None:
+    tag = node.name + BLOCKS_TAG if blocks else node.name
+    for name in conflict_names(afr, tag, place.name):
+        loc = Loc(parent=place.parent, name=name)
+        saved = await find_on(afr, call, loc)
+        if saved is None:
             break
         if blocks and await _has_blocks(afr, saved.iatt, replica, iatt, blocks):
             return
     await record_conflict_copies(afr, loc.parent, [loc.name])
     await afr.mknod(call.with_xdata({"gfid-req": gfid}), loc, stat.S_IFREG | 0o600, 0, 0)
     try:
-        if not await _copy_data(afr, replica, iatt, Fd(gfid, os.O_RDWR), blocks) and not blocks:
+        is_whole = await _copy_data(afr, replica, iatt, Fd(gfid, os.O_RDWR), blocks)
+        if not is_whole and not blocks:
             raise OSError(errno.EBUSY, "it was truncated while a conflict copy was saved")
         new = NewAttributes(uid=iatt.uid, gid=iatt.gid, mtime_ns=iatt.mtime_ns)
         await afr.setattr(call.with_xdata(SKIP_HOST_OWNED), Loc(gfid), new)
@@ -211,9 +231,8 @@ async def _save(afr: ReplicaSet, replica: int, iatt: Iatt, blocks: Ranges | None
         with best_effort(log):
             await afr.unlink(call, loc)
         raise
-    path = host.fsdecode(posixpath.join(await path_of_directory(afr, place.parent), place.name))
+    what = host.fsdecode(posixpath.join(await path_of_directory(afr, place.parent), place.name))
     if blocks:
-        path = (
-            f"only the disputed blocks (between bytes {min(blocks)[0]} and {min(max(blocks)[1], iatt.size)}) of {path}"
-        )
-    log.warning("%s: saved %s on %s as the conflict copy %s", afr.name, path, node.name, host.fsdecode(loc.name))
+        start, end = min(blocks)[0], min(max(blocks)[1], iatt.size)
+        what = f"only the disputed blocks (between bytes {start} and {end}) of {what}"
+    log.warning("%s: saved %s on %s as the conflict copy %s", afr.name, what, node.name, host.fsdecode(loc.name))
