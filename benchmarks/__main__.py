@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import argparse
-import json
 import logging
 import os
 import platform
+import signal
 import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -17,6 +17,7 @@ import anyio
 
 from benchmarks import (
     afr,
+    calls,
     cipher,
     copies,
     counts,
@@ -42,9 +43,9 @@ from benchmarks.deployed.maintenance import MAINTENANCE, maintenance
 from benchmarks.deployed.recovery import RECOVERY, recovery
 from benchmarks.deployed.turns import DEPLOYED, checkout_directory, deployed
 from benchmarks.measure import FULL, QUICK, Scale
-from benchmarks.tables import Table, as_json, as_text
+from benchmarks.tables import Table, as_text, write_json
 
-LOCAL: dict[str, Callable[[Scale], Awaitable[Table]]] = {
+ASYNC: dict[str, Callable[[Scale], Awaitable[Table]]] = {
     "io-mode": io_modes.io_modes,
     "copies": copies.copies,
     "features/cipher": cipher.cipher,
@@ -72,8 +73,10 @@ SIMULATED: dict[str, Callable[[Scale], Table]] = {
     "mount messages": mount_messages.mount_messages,
 }
 """These run their own event loops, mostly simulated ones."""
-WITH_BASELINE = {DEPLOYED: deployed, MAINTENANCE: maintenance, RECOVERY: recovery}
-TABLES = [DEPLOYED, MAINTENANCE, *LOCAL, *SIMULATED, RECOVERY]
+CALLS = {calls.PUT: calls.put, calls.LOCAL: calls.local}
+DEPLOYMENTS = {DEPLOYED: deployed, MAINTENANCE: maintenance, RECOVERY: recovery}
+WITH_BASELINE = CALLS | DEPLOYMENTS
+TABLES = [*CALLS, DEPLOYED, MAINTENANCE, *ASYNC, *SIMULATED, RECOVERY]
 """The last takes longer than all others together."""
 
 
@@ -90,7 +93,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         tables.append(table)
         print(as_text(table), flush=True)
         if options.json is not None:  # after each table, so that an interrupted run keeps them
-            options.json.write_text(json.dumps(as_json(tables), indent=1) + "\n")
+            write_json(tables, options.json)
     for skipped in dict.fromkeys(f"{each.name}: {row.not_run}" for each in tables for row in each.rows if row.not_run):
         print(f"NOT RUN in {skipped}")
     missed = [f"{table.name}: {row.name}" for table in tables for row in table.rows if row.met is False]
@@ -102,12 +105,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _tables(scale: Scale, wanted: Sequence[str], loop: str, baseline: Path | None) -> Iterator[Table]:
     for name in wanted:
-        if name in WITH_BASELINE:
-            yield from WITH_BASELINE[name](scale, baseline)
+        if name in CALLS:
+            yield from CALLS[name](scale, baseline, loop)
+        elif name in DEPLOYMENTS:
+            yield from DEPLOYMENTS[name](scale, baseline)
         elif name in SIMULATED:
             yield SIMULATED[name](scale)
         else:
-            yield anyio.run(LOCAL[name], scale, backend_options={"use_uvloop": loop == "uvloop"})
+            yield anyio.run(ASYNC[name], scale, backend_options={"use_uvloop": loop == "uvloop"})
 
 
 def _options(arguments: Sequence[str] | None) -> argparse.Namespace:
@@ -127,4 +132,5 @@ def _options(arguments: Sequence[str] | None) -> argparse.Namespace:
 
 
 if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # stop the servers and unmount, as at Ctrl-C
     sys.exit(main())

@@ -8,11 +8,31 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from html import escape
 from pathlib import Path
-from typing import Any
 
 CREATE = "create + 4 KiB write + close"
 HEADLINES = {
-    "The recommended mirror, against GlusterFS": {
+    "put, against GlusterFS": {
+        "three disks": ("put", "disks: replace"),
+        "three disks, 16 callers": ("put", "disks: 16 callers, one directory"),
+        "three servers": ("put", "servers: replace"),
+        "three servers, 16 callers": ("put", "servers: 16 callers, one directory"),
+        "three servers, 64 MiB": ("put", "servers: large"),
+    },
+    "put, against one MinIO server": {
+        "three disks": ("put", "disks: replace, against MinIO"),
+        "three servers": ("put", "servers: replace, against MinIO"),
+    },
+    "The recommended mirror, local, against GlusterFS": {
+        "stat": ("local", "memory: stat"),
+        "read a small file": ("local", "memory: read_bytes"),
+        "read 4 KiB of an open file": ("local", "memory: pread"),
+        "create a small file": ("local", "memory: write_bytes, new"),
+        "overwrite it": ("local", "memory: write_bytes, existing"),
+        "rename": ("local", "memory: rename"),
+        "unlink": ("local", "memory: unlink"),
+        "move between directories": ("local", "memory: move between directories"),
+    },
+    "The same, on servers": {
         "create a small file": ("deployed", "write_bytes, new"),
         "write and replace": ("deployed", "write and replace"),
         "unlink": ("deployed", "unlink"),
@@ -27,8 +47,12 @@ HEADLINES = {
         "git clone": ("deployed", "mount: git clone"),
         "ls -lR": ("deployed", "mount: ls -lR"),
     },
+    "Recovery of 200,000 files, against 20,000": {
+        "a server restarts": ("recovery", "200,000 against 20,000 in many: restart"),
+        "all hosts lose power": ("recovery", "200,000 against 20,000 in many: power-cut"),
+        "a new disk": ("recovery", "200,000 against 20,000 in many: new-disk"),
+    },
     "Default rules, against GlusterFS": {
-        "two local replicas: read 4 KiB": ("open file", "4 KiB random read"),
         "two local replicas: create": ("paths", CREATE),
         "two servers: stat": ("served paths", "stat"),
         "two servers: create": ("served paths", CREATE),
@@ -53,11 +77,20 @@ FASTER, SLOWER = "#2b7bba", "#d9822b"
 Ratios = Mapping[str, Mapping[str, float]]
 
 
-def headline_ratios(tables: Sequence[Mapping[str, Any]]) -> Ratios:
+def read_ratios(path: Path) -> dict[tuple[str, str], float]:
+    """Return the ratios that a run measured, by table and row."""
+    try:
+        rows = [(table["name"], row) for table in json.loads(path.read_text()) for row in table["rows"]]
+        return {(name, row["name"]): row["paired_ratio"] for name, row in rows if row["paired_ratio"]}
+    except (KeyError, TypeError, ValueError):
+        raise ValueError(f"{path} was not written by make bench") from None
+
+
+def headline_ratios(measured: Mapping[tuple[str, str], float]) -> Ratios:
     """Raise ValueError if a headline was not measured, so that a chart never omits one."""
-    measured = {(table["name"], row["name"]): row["paired_ratio"] for table in tables for row in table["rows"]}
-    if missing := [": ".join(row) for bars in HEADLINES.values() for row in bars.values() if not measured.get(row)]:
-        raise ValueError(f"not measured: {'; '.join(missing)}\nhint: run all tables as root, with GlusterFS and rsync")
+    if missing := [": ".join(row) for bars in HEADLINES.values() for row in bars.values() if row not in measured]:
+        hint = "run these tables as root, with GlusterFS, MinIO and rsync"
+        raise ValueError(f"not measured: {'; '.join(missing)}\nhint: {hint}")
     return {group: {label: measured[row] for label, row in bars.items()} for group, bars in HEADLINES.items()}
 
 
@@ -95,16 +128,17 @@ def svg_lines(ratios: Ratios) -> Iterator[str]:
 
 def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.chart", description=__doc__)
-    parser.add_argument("json", type=Path, help="the file from make bench ARGS='--json FILE'")
+    about = "files from make bench ARGS='--json FILE'; a row that several have measured is taken from the last"
+    parser.add_argument("json", type=Path, nargs="+", help=about)
     parser.add_argument("svg", type=Path, help="the chart to write")
     options = parser.parse_args(arguments)
+    if options.svg.suffix != ".svg":  # if the chart is left out, the last measurements would be overwritten
+        parser.error(f"the last argument must be the chart's .svg file, not {options.svg}")
     try:
-        ratios = headline_ratios(json.loads(options.json.read_text()))
+        ratios = headline_ratios({row: ratio for path in options.json for row, ratio in read_ratios(path).items()})
         options.svg.write_text("\n".join(svg_lines(ratios)) + "\n", "utf-8")
     except (OSError, ValueError) as error:
         parser.exit(1, f"{error}\n")
-    except (KeyError, TypeError):
-        parser.exit(1, f"{options.json} was not written by make bench\n")
 
 
 if __name__ == "__main__":

@@ -6,7 +6,6 @@ import os
 import time
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import AsyncExitStack
-from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -95,11 +94,12 @@ async def _degraded(directory: Path, build: Build) -> Afr:
     return mirror
 
 
-async def _on_disks(scale: Scale, workdir: Path, served: bool, outage: bool = False) -> list[Row]:
+async def _on_disks(scale: Scale, workdir: Path, served: bool) -> list[Row]:
+    """Time three servers, or local bricks in an outage. The table `local` has those that are all online."""
     async with AsyncExitStack() as stack:
         contenders = []
         for build in (Afr.recommended, Afr):
-            directory = workdir / f"{served}-{outage}-{build is Afr}"
+            directory = workdir / f"{served}-{build is Afr}"
             directory.mkdir()
             if served:
                 remotes = {name: stack.enter_context(our_server(directory, name)).remote for name in "abc"}
@@ -108,15 +108,13 @@ async def _on_disks(scale: Scale, workdir: Path, served: bool, outage: bool = Fa
                     for name, (port, subvolume) in remotes.items()
                 ]
                 mirror = build("top", clients)
-            elif outage:
-                mirror = await _degraded(directory, build)
             else:
-                mirror = _local(directory, build)
+                mirror = await _degraded(directory, build)
             contenders.append(contender_of(await stack.enter_async_context(volgraph.open(mirror))))
         await take_turns(scale.fewer(30, turns=6), *contenders)
-    if outage:
-        return _rows(OUTAGE, *contenders, only=OUTAGE_STEPS)
-    return _rows("loopback servers" if served else "local bricks", *contenders)
+    if served:
+        return _rows("loopback servers", *contenders)
+    return _rows(OUTAGE, *contenders, only=OUTAGE_STEPS)
 
 
 class SyncCounter(Disk):
@@ -174,7 +172,6 @@ def recommended_mirror(scale: Scale) -> Table:
     with TemporaryDirectory(prefix="volgraph-bench-") as name:
         for served in (True, False):
             rows += anyio.run(_on_disks, scale, Path(name), served)
-        rows += anyio.run(partial(_on_disks, scale, Path(name), served=False, outage=True))
         for outage in (True, False):
             rows += anyio.run(_syncs, scale, Path(name), outage)
         rows.append(anyio.run(_recovery_wait, scale, Path(name, "wait")))

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import statistics
 from collections.abc import Iterable
+from pathlib import Path
 from typing import Any
 
 import attrs
@@ -112,6 +114,10 @@ def duration(seconds: float) -> str:
 
 
 # --- as JSON ---------------------------------------------------------------------------------------------------------
+
+
+def write_json(tables: Iterable[Table], path: Path) -> None:
+    path.write_text(json.dumps(as_json(tables), indent=1) + "\n")
 
 
 def as_json(tables: Iterable[Table]) -> list[dict[str, Any]]:

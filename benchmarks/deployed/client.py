@@ -1,18 +1,16 @@
-"""A client process: `client.py volgraph|gfapi SPEC`. It reads one `Request` per line, and prints the seconds of each.
+"""A client process: `client.py SPEC [LOOP]`. It reads one `Request` per line, and prints the seconds of each.
 
-It also runs with the volgraph of another checkout, so it uses only the public API.
+It also runs with the volgraph of another checkout, so it imports nothing else from the repository.
 """
 
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import json
 import os
 import sys
 import time
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 from typing import NamedTuple
@@ -20,6 +18,11 @@ from typing import NamedTuple
 SMALL, LARGE = os.urandom(4096), os.urandom(1 << 20)
 FILE_MODES = {"commit": "wb", "write stream": "wb", "read stream": "rb"}
 """The operations on one open file. Their time includes closing it, which waits for GlusterFS's write-behind."""
+ON_KEPT_FILE = ("pwrite", "pread", "pwrite and fsync")
+"""The operations on a file that the first request creates, and that stays open."""
+READS = ("stat", "read", "listdir", "pread")
+CALLER = "{caller}"
+"""In the path of a put, it stands for the number of the caller."""
 
 
 class Request(NamedTuple):
@@ -29,6 +32,20 @@ class Request(NamedTuple):
     path: str
     calls: int = 1
     callers: int = 1
+    target: str = ""
+    """The new path of a rename, to which each call appends its number too."""
+    size: int = len(SMALL)
+    """The bytes of a put."""
+    settle: bool = False
+    """Whether the time includes the work that volgraph defers: unlocks, and the destruction of removed files."""
+
+    def put_path(self, number: int) -> str:
+        return self.path.replace(CALLER, str(number % self.callers)) + str(number)
+
+
+@cache
+def contents(size: int) -> bytes:
+    return SMALL * (size // len(SMALL))
 
 
 async def run_volgraph(spec: Path) -> None:
@@ -48,12 +65,27 @@ async def run_volgraph(spec: Path) -> None:
     async def read_block(number: int) -> None:
         assert len(await file.read(len(LARGE))) == len(LARGE)
 
+    async def pread(number: int) -> None:
+        assert len(await file.pread(len(SMALL), number * len(SMALL))) == len(SMALL)
+
+    async def pwrite_and_fsync(number: int) -> None:
+        await file.pwrite(SMALL, number * len(SMALL))
+        await file.fsync()
+
     operations = {
         "makedirs": lambda _: volume.makedirs(path, exist_ok=True),
         "listdir": lambda _: volume.listdir(path),
         "write": lambda number: volume.write_bytes(f"{path}{number}", SMALL),
         "stat": lambda number: volume.stat(f"{path}{number}"),
+        "chmod": lambda number: volume.chmod(f"{path}{number}", 0o600),
+        "rename": lambda number: volume.rename(f"{path}{number}", f"{request.target}{number}"),
         "unlink": lambda number: volume.unlink(f"{path}{number}"),
+        "mkdir": lambda number: volume.mkdir(f"{path}{number}"),
+        "rmdir": lambda number: volume.rmdir(f"{path}{number}"),
+        "put": lambda number: volume.put(request.put_path(number), contents(request.size)),
+        "pwrite": lambda number: file.pwrite(SMALL, number * len(SMALL)),
+        "pread": pread,
+        "pwrite and fsync": pwrite_and_fsync,
         "read": read,
         "replace": replace,
         "commit": commit,
@@ -62,86 +94,33 @@ async def run_volgraph(spec: Path) -> None:
     }
 
     async def caller(first: int) -> None:
-        for number in range(first, calls, callers):
+        for number in range(first, request.calls, request.callers):
             await operations[operation](number)
 
+    async def settle() -> None:
+        await volume.graph.top.rest()
+        if operation not in READS:  # they leave nothing to sweep, and are so short that another call would show
+            await volume.statvfs("/")  # it waits for the sweep
+
+    kept_files = {}
     async with volgraph.open(spec) as volume:
         while line := await asyncio.to_thread(sys.stdin.readline):
-            operation, path, calls, callers = json.loads(line)
-            file = await volume.open(path, FILE_MODES[operation]) if operation in FILE_MODES else None
+            request = Request(*json.loads(line))
+            operation, path = request.operation, request.path
+            if operation in ON_KEPT_FILE and path not in kept_files:
+                kept_files[path] = await volume.open(path, "w+b")
+            file = await volume.open(path, FILE_MODES[operation]) if operation in FILE_MODES else kept_files.get(path)
             began = time.perf_counter()
-            await asyncio.gather(*map(caller, range(callers)))
-            if file is not None:
+            await asyncio.gather(*map(caller, range(request.callers)))
+            if operation in FILE_MODES:
                 await file.close()
+            if request.settle:
+                await settle()
             print(time.perf_counter() - began, flush=True)
-
-
-def run_gfapi(spec: Path) -> None:
-    from tests.support.gluster.gfapi import Gfapi
-
-    api, block = Gfapi(spec, spec.with_suffix(".log")), ctypes.create_string_buffer(len(LARGE))
-
-    def open_file(name: str, mode: str) -> int:
-        return api.open(name) if mode == "rb" else api.creat(name, os.O_WRONLY | os.O_TRUNC)
-
-    def makedirs(number: int) -> None:
-        for directory in [*reversed(Path(path).parents), path][1:]:
-            with suppress(FileExistsError):
-                api.mkdir(str(directory))
-
-    def write(suffix: int | str) -> None:
-        api.pwrite(fd := open_file(f"{path}{suffix}", "wb"), SMALL, 0)
-        api.close(fd)
-
-    def read(number: int) -> None:
-        fd = api.open(f"{path}{number}")
-        assert len(api.pread(fd, len(SMALL), 0)) == len(SMALL)
-        api.close(fd)
-
-    def replace(number: int) -> None:
-        write(f"{number}.new")
-        api.rename(f"{path}{number}.new", f"{path}{number}")
-
-    def commit(number: int) -> None:
-        api.pwrite(file, SMALL, number * len(SMALL))
-        api.fsync(file)
-
-    def read_block(number: int) -> None:
-        assert api.pread_into(file, block, number * len(LARGE)) == len(LARGE)
-
-    operations = {
-        "makedirs": makedirs,
-        "listdir": lambda _: api.count_entries(path),
-        "write": write,
-        "stat": lambda number: api.stat(f"{path}{number}"),
-        "unlink": lambda number: api.unlink(f"{path}{number}"),
-        "read": read,
-        "replace": replace,
-        "commit": commit,
-        "write stream": lambda number: api.pwrite(file, LARGE, number * len(LARGE)),
-        "read stream": read_block,
-    }
-
-    def caller(first: int) -> None:
-        for number in range(first, calls, callers):
-            operations[operation](number)
-
-    with ThreadPoolExecutor(64) as threads:
-        for line in sys.stdin:
-            operation, path, calls, callers = json.loads(line)
-            file = open_file(path, FILE_MODES[operation]) if operation in FILE_MODES else None
-            began = time.perf_counter()
-            list(threads.map(caller, range(callers)))
-            if file is not None:
-                api.close(file)
-            print(time.perf_counter() - began, flush=True)
-    os._exit(0)  # libgfapi leaves threads behind
 
 
 if __name__ == "__main__":
-    if sys.argv[1] == "gfapi":
-        run_gfapi(Path(sys.argv[2]))
-    else:
-        import anyio
+    import anyio
 
-        anyio.run(run_volgraph, Path(sys.argv[2]), backend_options={"use_uvloop": bool(find_spec("uvloop"))})
+    use_uvloop = sys.argv[2:] != ["asyncio"] and bool(find_spec("uvloop"))
+    anyio.run(run_volgraph, Path(sys.argv[1]), backend_options={"use_uvloop": use_uvloop})

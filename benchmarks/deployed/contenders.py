@@ -13,12 +13,12 @@ import sys
 import time
 from abc import ABC, abstractmethod
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from benchmarks.deployed import client
+from benchmarks.deployed import client, peer_client
 from benchmarks.deployed.client import Request
 from benchmarks.deployed.network import SERVERS
 from benchmarks.measure import Series
@@ -36,15 +36,16 @@ IN_MEMORY = "/dev/shm"
 Process = subprocess.Popen[str]
 
 
-class Contender(ABC):
-    """A running system. `stack` stops it."""
+class System:
+    """Running processes with a temporary directory. `stack` stops them, and removes it."""
 
-    library: str
-    spec: Path
+    client_arguments: tuple[str | Path, ...]
+    """Python's arguments for a client process."""
+    program: tuple[str, ...] = ("-m", "volgraph")
+    """Python's arguments for the command `volgraph`."""
 
     def __init__(self, stack: ExitStack, checkout: Path, parent: str = IN_MEMORY) -> None:
         self.workdir = Path(stack.enter_context(TemporaryDirectory(prefix="volgraph-bench-", dir=parent)))
-        self.mount_point = self.workdir / "mnt"
         self.results: defaultdict[str, Series] = defaultdict(Series)
         self._stack = stack
         self._environment = {**os.environ, "PYTHONPATH": str(checkout)}
@@ -53,25 +54,22 @@ class Contender(ABC):
         """The running servers, clients and mount."""
         self._keepers: list[Process] = []
 
-    @abstractmethod
-    def mount(self) -> None: ...
-
-    @abstractmethod
-    def kill_server(self) -> None: ...
-
     def call(self, *requests: Request) -> float:
         """Run each request in a client of its own, concurrently. Return the seconds of the slowest."""
         while len(self._clients) < len(requests):
-            self._clients.append(self.start_client(client.__file__, self.library, self.spec))
+            self._clients.append(self.start_client(*self.client_arguments))
         for process, request in zip(self._clients, requests, strict=False):
             print(json.dumps(request), file=process.stdin, flush=True)
         return max(float(self.read_line(process)) for process in self._clients[: len(requests)])
 
-    def run(self, *command: str | Path) -> float:
-        """Run a program in the mount, and return its seconds."""
-        began = time.perf_counter()
-        subprocess.run(command, cwd=self.mount_point, check=True, stdout=subprocess.DEVNULL)
-        return time.perf_counter() - began
+    def volgraph(self, *arguments: str | Path) -> None:
+        process = self._spawn(*self.program, *arguments)
+        output = self._wait_for_output(process)
+        if process.returncode:
+            raise RuntimeError(f"{self._failure(process)}{output}")
+
+    def _wait_for_output(self, process: Process) -> str:
+        return process.communicate()[0]
 
     def start_client(self, *arguments: str | Path) -> Process:
         self._pids.add((process := self._spawn(*arguments)).pid)
@@ -92,12 +90,15 @@ class Contender(ABC):
         return self.cpu_seconds(with_keepers=True) + exited.ru_utime + exited.ru_stime
 
     def _spawn(self, *arguments: str | Path) -> Process:
-        """Start Python in its own session, like GlusterFS's daemons. Linux shares the CPU by session."""
+        return self._spawn_program([sys.executable, "-P", *arguments], self._environment)
+
+    def _spawn_program(self, command: Sequence[str | Path], environment: Mapping[str, str]) -> Process:
+        """Start it in its own session, like GlusterFS's daemons. Linux shares the CPU by session."""
         with open(self.workdir / "log", "a") as log:
             process = subprocess.Popen(
-                [sys.executable, "-P", *arguments],
+                command,
                 cwd=self.workdir,
-                env=self._environment,
+                env=environment,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=log,
@@ -123,12 +124,30 @@ def _stop(process: Process) -> None:
     process.kill()
 
 
+class Contender(System, ABC):
+    """A system with three servers and a mount."""
+
+    spec: Path
+
+    @property
+    def mount_point(self) -> Path:
+        return self.workdir / "mnt"
+
+    @abstractmethod
+    def mount(self) -> None: ...
+
+    @abstractmethod
+    def kill_server(self) -> None: ...
+
+    def run(self, *command: str | Path) -> float:
+        """Run a program in the mount, and return its seconds."""
+        began = time.perf_counter()
+        subprocess.run(command, cwd=self.mount_point, check=True, stdout=subprocess.DEVNULL)
+        return time.perf_counter() - began
+
+
 class Deployment(Contender):
     """The unchanged specs and certificates of a checkout's `init --deploy`, run by the commands of its units."""
-
-    library = "volgraph"
-    program: tuple[str, ...] = ("-m", "volgraph")
-    """Python's arguments for the command `volgraph`."""
 
     def __init__(self, stack: ExitStack, checkout: Path, parent: str = IN_MEMORY, keepers: bool = True) -> None:
         super().__init__(stack, checkout, parent)
@@ -136,6 +155,7 @@ class Deployment(Contender):
         members = [f"{host}:{free_port()}:{brick}" for host, brick in bricks.items()]
         self.volgraph("init", "--deploy", "cluster", "data.vol", *members)
         self.spec = self.workdir / "cluster/client/data.vol"
+        self.client_arguments = (client.__file__, self.spec)
         homes = [self.workdir / "cluster/servers" / host for host in SERVERS]
         self.bricks, self._homes = [*bricks.values()], homes
         for home, brick in zip(homes, self.bricks, strict=True):
@@ -189,15 +209,6 @@ class Deployment(Contender):
         (home / "formatting.vol").write_text(re.sub(r"option auto-format .*", "", spec))
         self.volgraph("stat", "--top", brick.name, f"{home}/formatting.vol:/")
 
-    def volgraph(self, *arguments: str | Path) -> None:
-        process = self._spawn(*self.program, *arguments)
-        output = self._wait_for_output(process)
-        if process.returncode:
-            raise RuntimeError(f"{self._failure(process)}{output}")
-
-    def _wait_for_output(self, process: Process) -> str:
-        return process.communicate()[0]
-
     def _start_units(self, homes: Sequence[Path], kind: str) -> list[Process]:
         processes = [self._spawn_unit(home, kind) for home in homes]
         for process in processes:
@@ -214,15 +225,14 @@ class Deployment(Contender):
 class GlusterVolume(Contender):
     """`replica 3` with glusterd's defaults: no TLS, but caches, write-behind and a self-heal daemon."""
 
-    library = "gfapi"
-
-    def __init__(self, stack: ExitStack) -> None:
+    def __init__(self, stack: ExitStack, parent: str = IN_MEMORY) -> None:
         require_gfapi()
-        super().__init__(stack, ROOT)
+        super().__init__(stack, ROOT, parent)
         self._volume = stack.enter_context(running_cluster(self.workdir)).volume("data", "replica", "3", bricks=3)
         self._pids |= set(self._volume.pids().values())
         self.spec = self.workdir / "client.vol"
         self.spec.write_text(self._volume.volfile)
+        self.client_arguments = (peer_client.__file__, "gfapi", self.spec)
 
     def mount(self) -> None:
         gluster = self._stack.enter_context(Gluster(self.workdir))

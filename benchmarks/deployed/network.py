@@ -14,6 +14,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from benchmarks.disks import require_success
 from tests.support.gluster.real_gluster import Missing
 
 CLONE_NEWNET = 0x40000000
@@ -45,23 +46,17 @@ def delayed_network(round_trip_seconds: float) -> Iterator[None]:
             raise Missing("a network namespace", f"needs root: {os.strerror(ctypes.get_errno())}")
         stack.callback(libc.setns, original.fileno(), CLONE_NEWNET)
         for command in (*DEVICES, *ROUTES):
-            _require("ip", *command.split())
+            require_success("ip", *command.split())
         for name, value in SETTINGS.items():
             Path("/proc/sys/net/ipv4/conf", name).write_text(str(value))
         executable = Path(stack.enter_context(TemporaryDirectory()), "delay")
-        _require("cc", "-O2", "-o", executable, Path(__file__).with_name("delay.c"))
+        require_success("cc", "-O2", "-o", executable, Path(__file__).with_name("delay.c"))
         # In its own session, it survives Ctrl-C until the clients have shut down.
         arguments = [executable, "lan", f"{round_trip_seconds / 2 * 1e6:.0f}"]
         delay = stack.enter_context(subprocess.Popen(arguments, stdout=subprocess.PIPE, start_new_session=True))
         stack.callback(delay.terminate)
         delay.stdout.read()
         yield
-
-
-def _require(program: str, *arguments: str | Path) -> None:
-    done = subprocess.run([program, *arguments], capture_output=True, text=True)
-    if done.returncode:
-        raise Missing(f"{program} {arguments[0]}", done.stderr.strip().partition("\n")[0])
 
 
 def measure_round_trip() -> float:

@@ -12,7 +12,7 @@ import signal
 import subprocess
 import time
 import uuid
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack, suppress
 from importlib.util import find_spec
@@ -27,8 +27,9 @@ from benchmarks.deployed.contenders import Deployment, Process
 from benchmarks.deployed.maintenance import Writer
 from benchmarks.deployed.turns import checkout_directory
 from benchmarks.deployed.writer import PUT_PAUSE_SECONDS
-from benchmarks.measure import QUICK, Scale
-from benchmarks.tables import Row, Table, duration
+from benchmarks.disks import file_system
+from benchmarks.measure import QUICK, Scale, Series
+from benchmarks.tables import Row, Table, duration, write_json
 from tests.support.paths import ROOT
 from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph.translators.common.terms import DIRTY_KEY
@@ -353,9 +354,19 @@ def _obstacle(files: int) -> str:
     return ""
 
 
+def _growth(costs: Mapping[tuple[int, str, str], Cost], smallest: int) -> Iterator[Row]:
+    """Compare each time until redundancy with that on the smallest volume. The keys are files, layout and event."""
+    for (files, layout, event), cost in costs.items():
+        base = costs.get((smallest, layout, event))
+        if files != smallest and base is not None:
+            ours, peer = (Series([each.seconds], [each.cpu_seconds]) for each in (cost, base))
+            yield Row(f"{files:,} against {smallest:,} in {layout}: {event}", ours, f"{smallest:,} files", peer)
+
+
 def _rows(checkout: Path, plan: Plan) -> Iterator[Row]:
     """One volume serves all events of its size and layout, and is removed before the next."""
     yield HEADING
+    costs = {}
     for files, layout in product(plan.files, plan.layouts):
         directories = 1 if layout == "one" else max(1, files // FILES_PER_DIRECTORY)
         name = f"{files:,} in {directories:,}"
@@ -369,15 +380,15 @@ def _rows(checkout: Path, plan: Plan) -> Iterator[Row]:
             yield Row(f"{name}: no fault", figure=str(undisturbed))
             for event in plan.events:
                 site.restart_cleanly()
-                cost = EVENTS[event](site)
+                cost = costs[files, layout, event] = EVENTS[event](site).without_puts(undisturbed)
                 site.verify(every_file=event == "new-disk")
-                yield Row(f"{name}: {event}", figure=str(cost.without_puts(undisturbed)))
+                yield Row(f"{name}: {event}", figure=str(cost))
+    yield from _growth(costs, min(plan.files))
 
 
 def _about() -> str:
-    found = subprocess.run(["df", "--output=fstype", gettempdir()], capture_output=True, text=True, check=True)
-    file_system = found.stdout.split()[-1]
-    return f"three servers with bricks on {file_system}; an event's CPU and syncs exclude those of undisturbed puts"
+    disk = file_system(gettempdir())
+    return f"three servers with bricks on {disk}; an event's CPU and syncs exclude those of undisturbed puts"
 
 
 def recovery(scale: Scale, baseline: Path | None = None) -> Iterator[Table]:
@@ -403,6 +414,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--events", type=_list_of(str), metavar="EVENT,...", help=",".join(EVENTS))
     about = "measure the volgraph of that checkout instead"
     parser.add_argument("--checkout", type=checkout_directory, default=ROOT, metavar="DIR", help=about)
+    parser.add_argument("--json", type=Path, metavar="FILE", help="write the rows to FILE too, for the chart")
     options = parser.parse_args(arguments)
     chosen = {field: value for field in Plan._fields if (value := getattr(options, field, None))}
     plan = (QUICK_PLAN if options.quick else Plan())._replace(**chosen)
@@ -410,9 +422,16 @@ def main(arguments: Sequence[str] | None = None) -> None:
         parser.error(f"unknown layout or event: {', '.join(sorted(unknown))}")
     if min(plan.files) < 1:
         parser.error("--files must be positive")
-    print(f"{RECOVERY} of {options.checkout}: {_about()}\n")
+    table = Table(RECOVERY, _about(), "wall", [])
+    print(f"{RECOVERY} of {options.checkout}: {table.about}\n")
     for row in _rows(options.checkout, plan):
-        print(f"{row.name:34}{row.figure or f'NOT RUN: {row.not_run}'}", flush=True)
+        table.rows.append(row)
+        if (ratio := table.ratio(row)) is not None:
+            print(f"{row.name} takes {ratio:.1f} times as long")
+        else:
+            print(f"{row.name:34}{row.figure or f'NOT RUN: {row.not_run}'}", flush=True)
+        if options.json is not None:
+            write_json([table], options.json)
 
 
 if __name__ == "__main__":

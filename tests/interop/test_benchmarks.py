@@ -1,19 +1,22 @@
 """With a real GlusterFS installed, every benchmark row that compares with it has a ratio."""
 
 import os
+import subprocess
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
-from benchmarks import chart, mount_messages, mounts
+from benchmarks import calls, chart, mount_messages, mounts
 from benchmarks.deployed.maintenance import maintenance
 from benchmarks.deployed.network import delayed_network, measure_round_trip
 from benchmarks.deployed.turns import deployed
+from benchmarks.disks import loop_image
 from benchmarks.measure import QUICK
 from tests.support.benchmarks import quick_run
 from tests.support.gluster.real_gluster import Missing, require_fuse
 from tests.support.paths import ROOT
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.usefixtures("on_tmpfs")
 
@@ -111,6 +114,31 @@ def test_maintenance_benchmark_times_a_writer_during_each_event():
         pytest.skip(f"NOT RUN: {', '.join(reasons)}")
     assert all(row.ours.best("wall") > 0 for row in table.rows)
     assert len(table.rows) == 8
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("tables", [calls.local, calls.put])
+def test_call_benchmarks_compare_both_checkouts_with_the_same_turns_of_every_peer(tables):
+    ours, baseline = tables(QUICK, baseline=ROOT)
+
+    if reasons := {row.not_run for row in ours.rows if row.not_run}:
+        assert not any("did not start" in reason for reason in reasons), reasons
+        pytest.skip(f"NOT RUN: {', '.join(reasons)}")
+    assert all(table.ratio(row) > 0 < row.ours.best("cpu") for table in (ours, baseline) for row in table.rows)
+    assert baseline.rows[0].peer is ours.rows[0].peer
+    assert baseline.rows[0].ours is not ours.rows[0].ours
+
+
+def test_loop_image_is_removed_after_an_interrupt_with_a_file_open(tmp_path, monkeypatch):
+    monkeypatch.setattr("benchmarks.disks.IMAGE_SIZE", "32M")
+    with pytest.raises(KeyboardInterrupt), loop_image(tmp_path) as mount_point:
+        assert os.stat(mount_point).st_dev != tmp_path.stat().st_dev
+        fd = os.open(f"{mount_point}/file", os.O_CREAT | os.O_WRONLY)
+        raise KeyboardInterrupt
+    os.close(fd)
+
+    assert not any(tmp_path.iterdir())
+    wait_until(lambda: str(tmp_path) not in subprocess.getoutput("losetup --list"), "the loop device to detach")
 
 
 def test_benchmark_network_delays_packets_in_both_directions():

@@ -9,6 +9,7 @@ from benchmarks import chart
 from benchmarks.__main__ import TABLES
 
 ROWS = [row for bars in chart.HEADLINES.values() for row in bars.values()]
+LATER = {ROWS[0]: 0.5, ROWS[1]: None}
 
 
 def draw(directory, *first_ratios):
@@ -33,6 +34,25 @@ def test_unmeasured_headline_is_named_and_no_chart_is_written(tmp_path, capsys):
 
     assert f"not measured: {': '.join(ROWS[0])}\n" in capsys.readouterr().err
     assert not (tmp_path / "chart.svg").exists()
+
+
+def test_last_measurement_of_each_row_is_drawn_from_several_files(tmp_path):
+    draw(tmp_path, 0.25, 2)
+    later = [{"name": name, "rows": [{"name": row, "paired_ratio": ratio}]} for (name, row), ratio in LATER.items()]
+    (tmp_path / "later.json").write_text(json.dumps(later))
+    chart.main([str(tmp_path / name) for name in ("bench.json", "later.json", "chart.svg")])
+
+    labels = {each.text for each in ElementTree.parse(tmp_path / "chart.svg").getroot()}
+    assert labels & {"0.25", "0.50", "2.0"} == {"0.50", "2.0"}
+
+
+def test_measurements_are_not_overwritten_if_the_chart_is_left_out(tmp_path):
+    draw(tmp_path)
+    measurements = (path := tmp_path / "bench.json").read_text()
+    with pytest.raises(SystemExit, match="2"):
+        chart.main([str(path), str(path)])
+
+    assert path.read_text() == measurements
 
 
 def test_every_headline_names_an_existing_table():

@@ -1,9 +1,11 @@
 """The table `recovery` measures its events on real servers, and leaves nothing behind."""
 
 import tempfile
+from unittest.mock import Mock
 
 import pytest
 
+from benchmarks import chart
 from benchmarks.deployed import recovery
 from benchmarks.measure import QUICK
 
@@ -36,6 +38,21 @@ def test_table_has_every_event():
     (table,) = recovery.recovery(QUICK)
 
     assert [row.name.partition(": ")[2] for row in table.rows if row.figure] == ["event", "no fault", *recovery.EVENTS]
+
+
+def test_json_has_the_growth_that_the_chart_draws(tmp_path, monkeypatch):
+    def cost(site, puts=1):
+        return recovery.Cost(1, 1, 1, 1, puts, 1, seconds=site.files + 40_000)
+
+    monkeypatch.setattr(recovery, "Site", lambda stack, checkout, files, directories: Mock(files=files))
+    monkeypatch.setattr(recovery, "EVENTS", dict.fromkeys(recovery.EVENTS, cost))
+    monkeypatch.setattr(recovery, "_undisturbed", cost)
+    monkeypatch.setattr(recovery, "_obstacle", lambda files: "")
+    recovery.main(["--json", str(tmp_path / "recovery.json")])
+
+    ratios = chart.read_ratios(tmp_path / "recovery.json")
+    drawn = [row for bars in chart.HEADLINES.values() for row in bars.values() if row[0] == recovery.RECOVERY]
+    assert [ratios[row] for row in drawn] == [4, 4, 4]
 
 
 def test_table_names_missing_privilege(monkeypatch):

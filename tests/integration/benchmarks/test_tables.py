@@ -202,11 +202,11 @@ def test_cipher_table_has_row_for_each_direction(tmp_path):
     assert list(tables["features/cipher"]) == ["1 MiB writes", "1 MiB reads"]
 
 
-def test_recommended_mirror_table_compares_every_call_in_three_settings_and_counts_syncs():
+def test_recommended_mirror_table_compares_every_call_on_servers_and_counts_syncs():
     table = recommended_mirror(QUICK)
 
     *calls, create_syncs, mkdir_syncs, move_syncs, wait = table.rows
-    assert len({row.name for row in calls}) == 3 * 11 + 2
+    assert len({row.name for row in calls}) == 2 * 11 + 2
     assert max(float(create_syncs.figure), float(mkdir_syncs.figure)) < float(move_syncs.figure)
     assert all(table.ratio(row) > 0 for row in calls)
     assert float(wait.figure) > 0
