@@ -2,6 +2,7 @@
 
 baseline         the state of a file when its replicas were last known to be equal
 descriptors      the process's reserve of file descriptors
+disk_list        the disk ids and the disk list of a pool
 encryption       the format of encrypted contents, and its keys
 gfid_set         a compact set of gfids
 missed_changes   the journal of changes that a replica missed

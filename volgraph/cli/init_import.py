@@ -24,8 +24,8 @@ from volgraph.graph.replies import DIRECTORY
 from volgraph.graph.status import SPEC, Remedy, refusal
 from volgraph.translators import Posix
 from volgraph.translators.cluster.afr import blamed_replicas, mirror_labels
-from volgraph.translators.cluster.unify import pool_labels
 from volgraph.translators.common.cluster import NAMESPACE_ID, Label
+from volgraph.translators.common.disk_list import pool_labels
 from volgraph.translators.storage.changelog import AFR_PREFIX, ARBITER_MARKER
 
 from ..admin.dry_run import as_dry_run

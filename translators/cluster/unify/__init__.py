@@ -41,7 +41,6 @@ Modules, in reading order:
     maintenance/   operator tasks: check, adopt, migrate, drain and balance
 """
 
-from .membership import pool_labels
 from .unify import Unify
 
-__all__ = ["Unify", "pool_labels"]
+__all__ = ["Unify"]

@@ -20,7 +20,6 @@ A volume without a disk list gets one as soon as all children are up. Until then
 from __future__ import annotations
 
 import errno
-import json
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 
@@ -36,7 +35,6 @@ from volgraph.graph import (
     Translator,
     Xdata,
     children_first,
-    fail,
     fan_out,
 )
 from volgraph.graph._attrs import define, frozen
@@ -47,7 +45,8 @@ from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.status import SPEC, Remedy, refusal
 from volgraph.graph.status.diagnosis import retried
 from volgraph.graph.transparency import look_through
-from volgraph.translators.common.cluster import NAMESPACE_ID, Label, first_error, synced
+from volgraph.translators.common.cluster import first_error, synced
+from volgraph.translators.common.disk_list import Disk, decoded, encoded
 from volgraph.translators.storage.changelog import AFR_PREFIX, ID_BYTES, ID_SUFFIX
 
 from . import problems
@@ -169,18 +168,6 @@ async def inherit_id(members: Members, child: Translator, missed: Collection[str
 # --- the disk list ----------------------------------------------------------------------------------------------------
 
 
-@frozen
-class Disk:
-    """One entry of the disk list. `id` is in hexadecimal, or "" if the disk has not been seen yet."""
-
-    id: str
-    name: str
-    draining: bool = False
-    """The disk gets no new files, and its files are to be migrated to the other disks."""
-    emptied: bool = False
-    """The drain has finished: nothing is lost if the disk never returns."""
-
-
 @define
 class IdComparison:
     """The result of comparing the ids of the children that are up with the disk list."""
@@ -249,45 +236,6 @@ def compare_ids(known: Sequence[Disk], found: Mapping[str, str]) -> IdComparison
         else:
             comparison.new.append(name)
     return comparison
-
-
-def encoded(disks: Collection[Disk]) -> bytes:
-    lines = [
-        {"id": disk.id, "name": disk.name, **{mark: True for mark in ("draining", "emptied") if getattr(disk, mark)}}
-        for disk in disks
-    ]
-    return json.dumps(lines).encode()
-
-
-def decoded(raw: object) -> list[Disk] | None:
-    """Parse the disk list, or return None if there is none.
-
-    Raise EIO if it is invalid: the namespace is corrupt, or a later version of volgraph wrote the list.
-    """
-    if not raw:
-        return None
-    try:
-        lines = json.loads(bytes(raw))  # type: ignore[call-overload]
-        return [
-            Disk(str(each["id"]), str(each["name"]), each.get("draining") is True, each.get("emptied") is True)
-            for each in lines
-        ]
-    except (TypeError, ValueError, KeyError, AttributeError):
-        raise fail(errno.EIO, "the disk list in the namespace is corrupt") from None
-
-
-def pool_labels(xattrs: Xdata) -> dict[str, Label]:
-    """Return the label of each pool that has used a root, by the pool's name. Drained disks are not listed."""
-    prefixes, labels = InternalKeys(""), {}
-    for key, value in xattrs.items():
-        if key.startswith(prefixes.disk_id) and value:
-            labels[key.removeprefix(prefixes.disk_id)] = Label(bytes(value).hex().encode(), is_pool=True)
-        elif key.startswith(prefixes.disk_list) and (disks := decoded(value)):
-            names = {disk.id.encode(): disk.name for disk in disks if disk.id and not disk.emptied}
-            drained = tuple(disk.id.encode() for disk in disks if disk.id and disk.emptied)
-            label = Label(NAMESPACE_ID, tuple(names), tuple(names.values()), is_pool=True, retired=drained)
-            labels[key.removeprefix(prefixes.disk_list)] = label
-    return labels
 
 
 async def identify_children(members: Members) -> None:

@@ -17,6 +17,7 @@ from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Entries, Fd, Gfid, Loc, T
 from volgraph.graph.helpers import NO_FILES, write_in_full
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.status import refusal
+from volgraph.translators.common.disk_list import DISK_ID_PREFIX, DISK_LIST_PREFIX
 
 log = get_logger("unify")
 
@@ -33,13 +34,13 @@ class InternalKeys:
         """On a namespace directory that is being adopted, until it has its owner, mode and ACLs."""
         self.backlog_entry = f"trusted.volgraph.{unify}.debt"
         """On a backlog entry (see `BacklogEntry`)."""
-        self.disk_id = f"trusted.volgraph.disk.{unify}"
+        self.disk_id = DISK_ID_PREFIX + unify
         """On the root of a child: its disk id."""
         self.generation = f"trusted.volgraph.disk-milestone.{unify}"
         """On the root of a child: its generation number."""
         self.probe = f"trusted.volgraph.disk-probe.{unify}"
         """On the root of a child, briefly: detects two children that are the same directory."""
-        self.disk_list = f"trusted.volgraph.disks.{unify}"
+        self.disk_list = DISK_LIST_PREFIX + unify
         """On the root of the namespace, like all following keys: the disk list."""
         self.generation_record = f"trusted.volgraph.disks-milestones.{unify}"
         """The generation number of the namespace, and that of each disk."""

@@ -27,13 +27,14 @@ from volgraph.graph.helpers import read_in_full, write_in_full
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.status import Remedy, refusal
 from volgraph.graph.xdata import SYNC_DIR_ONLY_KEY
+from volgraph.translators.common.cluster import BLOCK_DIRECTORY
 from volgraph.translators.common.data_loss import loss_state_of, unpack_verifiers
 
 R = TypeVar("R")
 T = TypeVar("T")
 
 DIRECTORY_NAME = b".shard"
-DIRECTORY = Gfid.from_text("be318638-e8a0-4c6d-977d-7a937aa84806")
+DIRECTORY = BLOCK_DIRECTORY
 REMOVED_NAME = b".remove_me"
 REMOVED = Gfid.from_text("77dd5a45-dbf5-4592-b31b-b440382302e9")
 """Both directories have the same gfids in every volume."""

@@ -9,14 +9,9 @@ import pytest
 
 from tests.support.cluster.unify_bench import Bench, Disks, error_of, placement_violations, unified
 from volgraph.graph import ROOT_LOC, State, Translator
-from volgraph.translators.cluster.unify.membership import (
-    Disk,
-    IdComparison,
-    compare_ids,
-    decoded,
-    encoded,
-)
+from volgraph.translators.cluster.unify.membership import IdComparison, compare_ids
 from volgraph.translators.cluster.unify.problems import Cause, Quarantine
+from volgraph.translators.common.disk_list import Disk, decoded, encoded
 from volgraph.translators.storage.memory import MemoryStore
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]

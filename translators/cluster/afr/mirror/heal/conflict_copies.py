@@ -19,7 +19,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from volgraph.graph import ROOT_LOC, Gfid, Loc, Translator
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
-from volgraph.translators.common.cluster import is_conflict_copy, is_conflict_copy_of, version_of
+from volgraph.translators.common.cluster import BLOCK_DIRECTORY, is_conflict_copy, is_conflict_copy_of, version_of
 
 from ..listing import entries_of
 from ..lock_types import InodeLock
@@ -32,8 +32,6 @@ log = get_logger("afr")
 
 async def record_conflict_copies(afr: ReplicaSet, directory: Gfid, names: Iterable[bytes]) -> None:
     """Add conflict copies to the list on every online replica."""
-    from volgraph.translators.features.shard import BLOCK_DIRECTORY
-
     if directory == BLOCK_DIRECTORY:  # users never see these entries
         return
     places = [(directory, name) for name in names]
