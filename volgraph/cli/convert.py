@@ -31,7 +31,7 @@ def register(commands: Any) -> None:
     parser.set_defaults(run=lambda args: run(convert, args))
 
 
-async def convert(args: argparse.Namespace) -> int:
+async def convert(args: argparse.Namespace, is_blank: bool = False) -> int:
     link = partial(linked, args, args.spec)
     if not (mirrors := mirrors_of_bricks(await link())):
         raise UsageError(
@@ -40,7 +40,7 @@ async def convert(args: argparse.Namespace) -> int:
     for mirror in mirrors:
         watch = partial(progress_shown, title=f"{mirror.name}: comparing replicas")
         try:
-            changed = await convert_mirror(link, mirror, args.wait, watch)
+            changed = await convert_mirror(link, mirror, args.wait, watch, is_blank)
         except anyio.get_cancelled_exc_class():
             report(f"interrupted: {mirror.name} may be partly converted", [Remedy("run the command again")])
             raise

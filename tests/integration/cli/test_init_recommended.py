@@ -133,6 +133,15 @@ def test_local_members_are_ready_after_init(files):
     assert_in_use(files)
 
 
+def test_empty_members_with_unequal_roots_get_the_xattrs_of_the_first():
+    os.mkdir("a")
+    os.setxattr("a", "user.purpose", b"photos")
+    succeeds("init", "--recommended", "m.vol", *"abc")
+
+    assert [os.getxattr(member, "user.purpose") for member in "abc"] == [b"photos"] * 3
+    assert_in_use({})
+
+
 @pytest.mark.parametrize(("served", "files"), [("abc", {}), ("abc", FILES), ("c", FILES)])
 def test_resume_finishes_mirror_with_servers_and_can_be_repeated(served, files):
     fill("b", files)

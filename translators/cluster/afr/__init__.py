@@ -12,7 +12,7 @@ Neither protocol imports the other, and the mirror imports neither.
 from volgraph.graph.healing import HealItem, HealReport
 
 from .afr import Afr
-from .conversion import HEAL_FIRST, Converter, mirrors_of_bricks
+from .conversion import HEAL_FIRST, Converter, have_equal_roots, mirrors_of_bricks
 from .mirror.options import STRICT_REPLICAS_MIN, recommended_options
 from .mirror.scan import blamed_replicas
 from .mirror.superblock import mirror_labels
@@ -25,6 +25,7 @@ __all__ = [
     "HealItem",
     "HealReport",
     "blamed_replicas",
+    "have_equal_roots",
     "mirror_labels",
     "mirrors_of_bricks",
     "recommended_options",
