@@ -242,18 +242,16 @@ async def entries_below(
 async def visit_tree(
     node: Translator,
     visit: Callable[[bytes, Iatt], bool],
-    top: Gfid = ROOT_GFID,
     tolerated: Tolerated = None,
     limit: float = math.inf,
     _keep: Callable[[Entry], bool] | None = None,
 ) -> None:
-    """Call `visit` with the path and iatt of each object below `top`, one replica after the other.
+    """Call `visit` with the path and iatt of each object below the root, one replica after the other.
 
-    Paths are relative to `top`, with a leading slash. The walk ends when `visit` returns False. It leaves a replica
-    after about `limit` entries.
+    The walk ends when `visit` returns False. It leaves a replica after about `limit` entries.
     """
     for replica in copies_below(node):
-        todo, left = [(top, b"/")], limit
+        todo, left = [(ROOT_GFID, b"/")], limit
         while todo and left > 0:
             directory, above = todo.pop()
             entries = await entries_below(replica, directory, tolerated, left, _keep)

@@ -15,7 +15,6 @@ import signal
 import socket
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -25,7 +24,7 @@ from xml.etree import ElementTree
 
 from volgraph.graph.logs import best_effort, get_logger, ignoring
 
-from .mirror import NAMES_SHOWN, Verdicts, say, step
+from .mirror import NAMES_SHOWN, Verdicts, say, step, temporary_workdir
 
 log = get_logger()
 
@@ -75,14 +74,10 @@ def demo_gluster() -> int:
     if os.geteuid():
         raise OSError(errno.EPERM, "GlusterFS needs root: sudo volgraph demo --gluster")
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))  # so that the cluster is still shut down
-    workdir = Path(tempfile.mkdtemp(prefix="volgraph-demo-"))
     say(ABOUT)
     verdicts = Verdicts()
-    try:
-        with running_cluster(workdir) as cluster:
-            Scenes(workdir, cluster, verdicts).run()
-    finally:
-        shutil.rmtree(workdir, ignore_errors=True)
+    with temporary_workdir() as workdir, running_cluster(workdir) as cluster:
+        Scenes(workdir, cluster, verdicts).run()
     if verdicts.broken:
         say(f"\n{len(verdicts.broken)} checks failed: {'; '.join(verdicts.broken)}")
         return 1

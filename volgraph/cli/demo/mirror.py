@@ -19,7 +19,7 @@ import sysconfig
 import tempfile
 import time
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, nullcontext, suppress
+from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -211,13 +211,19 @@ class Verdicts:
         return 0
 
 
-async def demo(files_max: int = FILES_MAX) -> int:
-    """Run the demo in a temporary directory, which is removed afterwards. Return the exit status."""
+@contextmanager
+def temporary_workdir() -> Iterator[Path]:
     workdir = Path(tempfile.mkdtemp(prefix="volgraph-demo-"))
     try:
-        return await _demo(workdir, files_max)
+        yield workdir
     finally:
         shutil.rmtree(workdir, ignore_errors=True)
+
+
+async def demo(files_max: int = FILES_MAX) -> int:
+    """Run the demo in a temporary directory, which is removed afterwards. Return the exit status."""
+    with temporary_workdir() as workdir:
+        return await _demo(workdir, files_max)
 
 
 async def _demo(workdir: Path, files_max: int) -> int:

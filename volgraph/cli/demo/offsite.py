@@ -11,7 +11,6 @@ import os
 import shlex
 import shutil
 import sys
-import tempfile
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -22,7 +21,7 @@ from volgraph.translators.common.encryption import new_key_file
 
 from ..common import UsageError
 from ..restore import time_text
-from .mirror import Verdicts, say, step
+from .mirror import Verdicts, say, step, temporary_workdir
 
 FILES = 40
 LINES_SHOWN = 8
@@ -50,11 +49,8 @@ async def demo_offsite() -> int:
         raise UsageError(
             "demo --offsite needs the package cryptography", 'in the volgraph checkout, run: pip install ".[cipher]"'
         )
-    workdir = Path(tempfile.mkdtemp(prefix="volgraph-demo-"))
-    try:
+    with temporary_workdir() as workdir:
         return await Demo(workdir).run()
-    finally:
-        shutil.rmtree(workdir, ignore_errors=True)
 
 
 class Demo:

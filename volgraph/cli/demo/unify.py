@@ -10,7 +10,6 @@ from __future__ import annotations
 import os
 import shutil
 import sys
-import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -19,7 +18,7 @@ import anyio
 from volgraph.opening import open
 from volgraph.volspec import parse
 
-from .mirror import NAMES_SHOWN, Verdicts, say, step
+from .mirror import NAMES_SHOWN, Verdicts, say, step, temporary_workdir
 
 FILES = 60
 PICTURES = 12
@@ -50,11 +49,8 @@ def spec(disks: Sequence[str], children: Sequence[str], *options: str) -> str:
 
 async def demo_unify() -> int:
     """Run the demo in a temporary directory, which is removed afterwards. Return the exit status."""
-    workdir = Path(tempfile.mkdtemp(prefix="volgraph-demo-"))
-    try:
+    with temporary_workdir() as workdir:
         return await Demo(workdir).run()
-    finally:
-        shutil.rmtree(workdir, ignore_errors=True)
 
 
 class Demo:
