@@ -6,7 +6,7 @@ import io
 from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Iterable, Iterator
 from contextlib import closing
 from inspect import isawaitable, iscoroutinefunction
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol, TypeAlias, TypeGuard
 
 from volgraph.graph import Buffer
 from volgraph.graph.runtime.seams import Blocking
@@ -26,7 +26,7 @@ Source: TypeAlias = Buffer | Readable | Iterable[Buffer]
 AsyncSource: TypeAlias = Source | AsyncReadable | AsyncIterable[Buffer]
 
 
-def is_buffer(data: Any) -> bool:
+def is_buffer(data: Any) -> TypeGuard[Buffer]:
     try:
         memoryview(data).release()
     except TypeError:
