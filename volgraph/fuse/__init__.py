@@ -14,6 +14,7 @@ Suggested reading order:
     readdir     handlers for open directories
     file_ops    handlers for open files and locks
     siblings    batched revalidation of expired entries
+    xattr_cache absent ACLs and labels, for `ls -l`
     nocto       cached absent names and listings, and deferred opens
     status      `volgraph status DIR`, and liveness sockets
     watchdog    the child process that disconnects a killed mount

@@ -7,7 +7,7 @@ import marshal
 import os
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from volgraph.graph import (
     NULL_GFID,
@@ -32,6 +32,16 @@ RECENT_NS = 3_000_000_000
 """For this long after a change, an object may still be under an eager lock."""
 EVICTED_MAX = 1_000_000
 """The number of objects whose file handles stay valid after the kernel has forgotten them. The oldest expire first."""
+
+
+class KnownXattrs(NamedTuple):
+    """Which of the xattrs that `ls -l` queries an object has, and the time until which it is known to lack the rest."""
+
+    present: tuple[str, ...]
+    until: float
+
+
+UNKNOWN_XATTRS = KnownXattrs((), 0.0)
 
 
 @define(eq=False)
@@ -83,8 +93,7 @@ class Node:
 
     named_until: float = 0.0
     """The time until which a path is known to lead to the object."""
-    no_acl_until: float = 0.0
-    """The time until which the object is known to have neither an ACL nor an SELinux label."""
+    xattrs: KnownXattrs = UNKNOWN_XATTRS
     no_capability_until: float = 0.0
     """The time until which the object is known to have no file capabilities."""
 
@@ -171,7 +180,7 @@ class Node:
 
     def ask_again(self) -> None:
         """Record that the object may have changed: it may have an ACL, label or capabilities, and a new ctime."""
-        self.no_acl_until = self.no_capability_until = 0.0
+        self.xattrs, self.no_capability_until = UNKNOWN_XATTRS, 0.0
         self._directory_mtime_ns = None
 
 
