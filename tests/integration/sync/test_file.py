@@ -9,6 +9,7 @@ import io
 import json
 import operator
 import os
+import random
 import signal
 import subprocess
 import sys
@@ -18,10 +19,12 @@ import tracemalloc
 import zipfile
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, nullcontext
 from functools import partial
 from pathlib import Path
 from unittest import mock
 
+import fsspec
 import pytest
 
 import volgraph
@@ -126,6 +129,66 @@ def test_file_behaves_like_builtin_file_in_every_mode(
     for use in (lambda: ours.seek(0), ours.tell, ours.flush, ours.__enter__, *([] if buffering else [ours.readable])):
         with pytest.raises(ValueError, match="closed file"):
             use()
+
+
+def count_writes_after_seeks(vol, opened, whence=os.SEEK_SET):
+    """Write as h5py does, and return the number of writev fops."""
+    vol.graph.top.writev = writev = mock.Mock(wraps=vol.graph.top.writev)
+    chunks = [b"%04d" % number * 256 for number in range(4 * BUFFER_BYTES // 1024)]
+    with opened as file:
+        for number, chunk in enumerate(chunks):
+            assert file.seek(number * 1024 if whence == os.SEEK_SET else 0, whence) == number * 1024
+            file.write(chunk)
+    assert vol.read_bytes(file.raw.name) == b"".join(chunks)
+    return writev.call_count
+
+
+@pytest.mark.parametrize("whence", [os.SEEK_SET, os.SEEK_CUR], ids=["absolute", "relative"])
+@pytest.mark.parametrize("mode", ["wb", "w+b", "xb"])
+def test_seek_to_current_position_does_not_flush(vol: VolumeSync, mode: str, whence: int) -> None:
+    assert count_writes_after_seeks(vol, vol.open("/f", mode, buffering=-1), whence) == 4
+
+
+@pytest.mark.parametrize(("mode", "in_transaction"), [("wb", False), ("w+b", False), ("wb", True)])
+def test_seek_to_current_position_does_not_flush_fsspec_file(mode: str, in_transaction: bool) -> None:
+    fs = fsspec.filesystem("volgraph", spec=DEFAULT.memory_volfile())
+    with closing(fs), fs.transaction if in_transaction else nullcontext():
+        assert count_writes_after_seeks(fs.volume, fs.open("/f", mode)) == 4
+
+
+@pytest.mark.parametrize("mode", ["wb", "r+b", "w+b", "ab", "a+b"])
+def test_random_calls_between_seeks_match_builtin_file(vol: VolumeSync, tmp_path: Path, mode: str) -> None:
+    """Each call follows a seek, as C requires between a write and a read."""
+
+    def exercise(file):
+        rng, results = random.Random(1), []
+        calls = [lambda size: file.write(rng.randbytes(size))] * 4 + [lambda size: file.truncate()]
+        if file.readable():
+            calls += [file.read, file.readline, lambda size: file.read1(1), lambda size: file.peek()[:1]]
+        for _ in range(400):
+            seeks = [(file.tell(), os.SEEK_SET), (0, os.SEEK_CUR), (rng.randrange(40), os.SEEK_SET), (0, os.SEEK_END)]
+            results += [file.seek(*rng.choices(seeks, (3, 3, 2, 1))[0]), rng.choice(calls)(rng.randrange(20))]
+        return results
+
+    vol.write_bytes("/f", b"one\ntwo\n" * 8)
+    (tmp_path / "f").write_bytes(b"one\ntwo\n" * 8)
+    with vol.open("/f", mode, buffering=16) as ours, open(tmp_path / "f", mode, 16) as theirs:
+        assert exercise(ours) == exercise(theirs)
+    assert vol.read_bytes("/f") == (tmp_path / "f").read_bytes()
+
+
+def test_seek_to_current_position_rejects_floats(vol: VolumeSync) -> None:
+    with vol.open("/f", "wb", buffering=-1) as file, pytest.raises(TypeError):
+        file.seek(0.0)
+
+
+@pytest.mark.parametrize("mode", ["wb", "w+b"])
+def test_file_dropped_after_seek_to_current_position_is_written(vol: VolumeSync, mode: str) -> None:
+    file = vol.open("/f", mode, buffering=-1)
+    file.seek(file.write(b"data"))
+    with pytest.warns(ResourceWarning):
+        del file
+    assert vol.read_bytes("/f") == b"data"
 
 
 @on_recommended
