@@ -2,6 +2,7 @@
 
 filesystem   `VolumeFileSystem`
 names        its namespace operations, and dispatch to the volume's event loop
+walks        `walk` and `find`
 files        open files
 transaction  `with fs.transaction:`
 uploads      the atomic replacement of a file by `pipe`, `put` and `cp`

@@ -463,6 +463,12 @@ def wrapped_file_systems(fs):
         assert file.read() == "a"
 
 
+def searches(fs):
+    paths = [f"/t/{one}/{two}/f" for one in range(3) for two in range(3)]
+    fs.pipe(dict.fromkeys(paths, b"ab"))
+    assert (fs.find("/t"), fs.glob("/t/*/*/f"), fs.du("/t")) == (paths, paths, 18)
+
+
 def pandas_files(fs):
     import pandas as pd
 
@@ -514,6 +520,7 @@ def duckdb_query(fs):
         thread_pool,
         transaction,
         wrapped_file_systems,
+        searches,
         pandas_files,
         pyarrow_dataset,
         zarr_array,
