@@ -61,6 +61,7 @@ nav:
       - guide/strict-writes.md
       - guide/troubleshooting.md
       - upgrading.md
+      - repository/CHANGELOG.md
   - Reference:
       - Python API:
           - Overview: reference/api.md

@@ -19,7 +19,7 @@ from mkdocs.utils import get_relative_url
 DOCS = Path(__file__).resolve().parents[1]
 ROOT = DOCS.parent
 MIRROR = "repository"
-IN_NAVIGATION = ("examples/README.md", "benchmarks/README.md", "CONTRIBUTING.md", "SECURITY.md")
+IN_NAVIGATION = ("examples/README.md", "benchmarks/README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md")
 VERBATIM = (".md", ".svg")
 LANGUAGES = {".py": "python", ".yaml": "yaml", ".yml": "yaml", ".toml": "toml", ".sh": "sh", ".service": "ini"}
 

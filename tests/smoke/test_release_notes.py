@@ -1,7 +1,8 @@
-"""Only docs/upgrading.md discusses earlier releases. The other pages state the present."""
+"""Only docs/upgrading.md and the changelog discuss earlier releases. The other pages state the present."""
 
 import re
 
+import volgraph
 from tests.support.paths import ROOT
 
 EARLIER_RELEASE = re.compile(
@@ -11,10 +12,10 @@ EARLIER_RELEASE = re.compile(
     r"|\bversions?\s+of\s+volgraph\b",
     re.IGNORECASE,
 )
-EXEMPT = {"upgrading.md", "CONTRIBUTING.md"}  # the latter describes the compatibility tests
+EXEMPT = {"upgrading.md", "CHANGELOG.md", "CONTRIBUTING.md"}  # the last describes the compatibility tests
 
 
-def test_only_the_upgrading_page_mentions_earlier_releases() -> None:
+def test_only_the_release_notes_mention_earlier_releases() -> None:
     pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("[be]*/README.md")]
     mentions = [
         f"{page.relative_to(ROOT)}: {mention}"
@@ -24,3 +25,10 @@ def test_only_the_upgrading_page_mentions_earlier_releases() -> None:
     ]
 
     assert mentions == []
+
+
+def test_changelog_starts_with_this_version_and_has_one_line_for_each_change() -> None:
+    lines = (ROOT / "CHANGELOG.md").read_text("utf-8").partition("\n## ")[2].splitlines()
+
+    assert lines[0].split()[0] == volgraph.__version__
+    assert [line for line in lines[1:] if line and not line.startswith(("#", "- "))] == []

@@ -143,7 +143,7 @@ ABOUT_OLD_FLAGS = {
     "graph/status/compat.py": r"HEAL_FLAGS = .*",
     "volgraph/cli/parser.py": r'"heal": \{.*',
     "docs/reference/commands/heal.md": r"(?s)still accepted:.*?\n\n",
-    "docs/upgrading.md": r"(?s).*",
+    "CHANGELOG.md": r"- Flags of `heal`.*",
 }
 """The passages that implement or describe the released flags."""
 

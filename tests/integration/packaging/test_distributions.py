@@ -47,7 +47,8 @@ def test_sdist_includes_manual_and_wheel_never_refers_to_it(tmp_path: Path) -> N
     project = tmp_path / "checkout"
     shutil.copytree(ROOT, project, symlinks=True, ignore=UNTRACKED)
     files = [path for top in ("docs", "examples") for path in (project / top).rglob("*") if path.is_file()]
-    wanted = {*(str(path.relative_to(project)) for path in files), "mkdocs.yml", "CONTRIBUTING.md", "SECURITY.md"}
+    wanted = {str(path.relative_to(project)) for path in files}
+    wanted |= {"mkdocs.yml", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"}
 
     sdist = build("sdist", project)
     with tarfile.open(sdist) as archive:
