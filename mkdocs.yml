@@ -149,6 +149,11 @@ nav:
       - reference/volume.md
       - reference/fsspec.md
       - reference/platforms.md
+      - Default rules:
+          - reference/default-rules/mirrors.md
+          - reference/default-rules/repair.md
+          - reference/default-rules/reload.md
+          - reference/default-rules/trees.md
       - Plugins:
           - reference/plugins.md
           - reference/options.md

@@ -17,7 +17,7 @@ from tests.support.paths import ROOT
 from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph.command import main
 
-PAGES = "".join((ROOT / "docs" / part / "reload.md").read_text() for part in ("guide", "reference/commands"))
+PAGES = "".join((ROOT / "docs" / part / "reload.md").read_text() for part in ("guide", "reference/default-rules"))
 RECIPES = {
     "Add a replica": "abc",
     "Replace a replica": "ac",
@@ -131,7 +131,7 @@ def follow_recipe(title: str, workdir: Path, writer: Writer, capfd, name: str = 
 
     if title == "Move a replica":
         follow_recipe("Add a replica", workdir, writer, capfd, name)
-    section = re.search(rf"^## {title}\n(.*?)^## ", PAGES, re.MULTILINE | re.DOTALL)[1]
+    section = re.search(rf"^## {title}\n(.*?)(?=^## |\Z)", PAGES, re.MULTILINE | re.DOTALL)[1]
     section = re.sub("/mnt|/tmp/demo", str(workdir), section)
     for language, block in FENCE.findall(section):
         if language == "diff":

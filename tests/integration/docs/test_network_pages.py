@@ -17,6 +17,7 @@ from volgraph.translators import Afr, Memory
 from volgraph.translators.cluster.afr import recommended_options
 
 TREES = "guide/trees.md"
+MIRROR_TREES = "reference/default-rules/trees.md"
 LEAVES = ("east1", "east2", "west1", "west2", "north1", "north2")
 FIRST_WRITE = re.compile(r"first write: ([\d.]+) s")
 PAIR = """
@@ -108,14 +109,15 @@ def test_pair_grows_into_a_tree_that_survives_the_documented_failures(reader: Re
     reader.run("kill $(cat east1.pid east2.pid)")
     pair.wait(HANG_SECONDS)
 
-    reader.follow(section(TREES, "A tree of mirrors"))
+    reader.follow(section(MIRROR_TREES, "Grow a pair into a tree"))
+    reader.follow(section(MIRROR_TREES, "Restart an inner server"))
 
     reader.run("kill -KILL $(cat west2.pid) && rm -r west2")  # replace a leaf
     reader.run("./start.sh west2 &")
     west = "--set name=west --set port=24120 --set first=127.0.0.1:24121 --set second=127.0.0.1:24122"
     reader.run(f"volgraph accept inner.vol west2 {west}")
 
-    reader.follow(section("reference/stacking.md"))
+    reader.follow(section(MIRROR_TREES, "Bypass the inner servers"))
     reader.run("rm east.pid west.pid north.pid")  # the reference has killed the inner servers
     reader.run("kill -KILL $(cat *.pid)")  # a power loss
     reader.run("./start.sh &")

@@ -26,7 +26,8 @@ VARIABLE = re.compile(r"\d{4}-\d\d-\d\d( \d\d:\d\d:\d\d)?|<?[\d.]+ ms|[\d,.]+ [K
 GUIDES = ("command-line", "default-rules", "health", "disks", "conflicts", "troubleshooting")
 PAGES = [
     *(f"guide/{name}" for name in GUIDES),
-    *(f"reference/commands/{name}" for name in ("accept", "cp", "forget", "scrub", "versions")),
+    *(f"reference/commands/{name}" for name in ("accept", "cp", "forget", "versions")),
+    "reference/default-rules/repair",
 ]
 BLOCKS = {
     title: FENCE.findall(text)
@@ -81,13 +82,13 @@ SCENARIOS = {
     "Troubleshooting": Scenario(OFFLINE, equal=False),
     "Replace a failed disk": Scenario(OFFLINE, kept=(b"beach\n", b"sunset\n", b"new\n"), mirror=RECOMMENDED),
     "New disks": Scenario(f"{OFFLINE}\nmkdir {B}", equal=False),
-    "Suspect bricks": Scenario(f"sed -i 's/suspect 0/suspect 1/' {B}/.glusterfs/volgraph.owner"),
+    "Repair a suspect brick": Scenario(f"sed -i 's/suspect 0/suspect 1/' {B}/.glusterfs/volgraph.owner"),
     "Unplug a disk": Scenario("", mirror=RECOMMENDED),
     "Add a replica": Scenario("mkdir -p d/photos", then=("Remove a replica",), mirror=RECOMMENDED),
     "Change the disks": Scenario("volgraph scrub photos.vol", between="sed -i '/^volume b/,/^end-volume/d' photos.vol"),
     "Forget a dead disk": Scenario(OFFLINE, equal=False),
     "Restore a disk from a backup": Scenario(RESTORE, mirror=RECOMMENDED),
-    "Unmounted disks": Scenario(
+    "Merge two mirrors": Scenario(
         f"mv {A} disk; mv {B} lost; mkdir {A} {B}\n{NEW}\nrm -r {A}; mv disk {A}",
         failing=("volgraph status photos.vol",),
     ),
