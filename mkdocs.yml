@@ -163,12 +163,10 @@ nav:
       - Testing kit:
           - reference/checks.md
           - reference/contracts.md
-      - GlusterFS:
-          - reference/glusterfs.md
-          - reference/glusterfs-differences.md
+      - reference/glusterfs.md
       - repository/SECURITY.md
       - repository/benchmarks/README.md
-  - Contribute:
+  - For contributors:
       - repository/CONTRIBUTING.md
       - architecture.md
       - Design:
@@ -182,6 +180,7 @@ nav:
           - design/follow.md
           - design/cipher.md
           - design/wire.md
+          - design/glusterfs.md
           - design/failures.md
           - design/fast-paths.md
           - design/sharing.md

@@ -8,7 +8,9 @@ import argparse
 import inspect
 import re
 import textwrap
+from collections import Counter
 from collections.abc import Callable, Iterator
+from functools import cache
 from pathlib import Path
 
 import attrs
@@ -123,6 +125,8 @@ EXIT_CONDITIONS = {
 """When each command exits with 0, and when with 1."""
 
 SHARED_GROUP = "spec options"
+COMMON_MIN = 3
+"""An option that this many commands have, with the same help text, is described only in `commands.md`."""
 
 
 def arguments(parser: argparse.ArgumentParser, *, shared: bool) -> list[argparse.Action]:
@@ -146,9 +150,26 @@ def with_code_spans(text: str) -> str:
     return re.sub(words, lambda found: f"`{found[1]}`" if found[1] else found[0], text)
 
 
+def argument_row(action: argparse.Action) -> tuple[str, str]:
+    if action.dest == "log_level":  # its default depends on the command
+        return f"`{syntax(action)}`", "what to [log](#logs) to stderr: `error`, `warning`, `info` or `debug`"
+    return f"`{syntax(action)}`", cell(with_code_spans(action.help % vars(action)))
+
+
 def argument_table(actions: list[argparse.Action]) -> str:
-    rows = [(f"`{syntax(action)}`", cell(with_code_spans(action.help % vars(action)))) for action in actions]
-    return table(("Argument", "Description"), rows)
+    return table(("Argument", "Description"), [argument_row(action) for action in actions])
+
+
+@cache
+def common_rows() -> list[tuple[str, str]]:
+    """Return the rows of the options outside `SHARED_GROUP` that many commands have."""
+    actions = [action for name in COMMANDS for action in arguments(parsers()[name], shared=False)]
+    counts = Counter(argument_row(action) for action in actions if action.option_strings)
+    return sorted(row for row, count in counts.items() if count >= COMMON_MIN)
+
+
+def option_names(actions: list[argparse.Action]) -> str:
+    return ", ".join(f"`{action.option_strings[0]}`" for action in actions)
 
 
 def command_page(name: str, parser: argparse.ArgumentParser) -> Iterator[str]:
@@ -159,10 +180,12 @@ def command_page(name: str, parser: argparse.ArgumentParser) -> Iterator[str]:
     yield f"```text\n{' '.join(usage)}\n```\n"
     yield prose(with_code_spans(parser.description))
     yield from (f"Alias: `{alias}`.\n" for alias, command in COMMAND_ALIASES.items() if command == name)
-    yield argument_table(own)
+    common = [action for action in own if argument_row(action) in common_rows()]
+    yield argument_table([action for action in own if action not in common])
+    if common:
+        yield f"[Common options](../commands.md#common-options): {option_names(common)}.\n"
     if shared:
-        names = ", ".join(f"`{action.option_strings[0]}`" for action in shared)
-        yield f"[Spec options](../commands.md#spec-options): {names}.\n"
+        yield f"[Spec options](../commands.md#spec-options): {option_names(shared)}.\n"
     if parser.epilog:
         yield prose(with_code_spans(parser.epilog))
     success, failure = EXIT_CONDITIONS[name]
@@ -178,6 +201,9 @@ def commands_page() -> Iterator[str]:
     yield "## Spec options\n"
     yield "The commands that read a spec share these options.\n"
     yield argument_table(arguments(parsers()["ls"], shared=True))
+    yield "## Common options\n"
+    yield "The page of each command names those that it has.\n"
+    yield table(("Argument", "Description"), common_rows())
 
 
 # --- fops -------------------------------------------------------------------------------------------------------------

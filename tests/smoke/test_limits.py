@@ -12,7 +12,8 @@ PROTOCOLS = ["any", "strict", "default"]
 SECTIONS = {
     page.relative_to(DOCS).as_posix(): found[1]
     for page in sorted(DOCS.rglob("*.md"))
-    if (found := re.search(r"^## Limits\n(.*?)(?=^## |\Z)", page.read_text(), re.MULTILINE | re.DOTALL))
+    if page.parent.name != "design"  # a design page links to the reference for its limits
+    and (found := re.search(r"^## Limits\n(.*?)(?=^## |\Z)", page.read_text(), re.MULTILINE | re.DOTALL))
 }
 
 
@@ -31,3 +32,9 @@ def test_limits_page_links_to_every_list():
 
     assert "reference/translators/cluster-afr.md" in SECTIONS
     assert [page for page in SECTIONS if f"({page}#limits)" not in overview] == []
+
+
+def test_limits_of_the_default_rules_are_on_their_own_pages():
+    pages = [page for page, text in SECTIONS.items() if "| default |" in text]
+
+    assert pages == ["reference/default-rules/mirrors.md", "reference/default-rules/trees.md", "reference/glusterfs.md"]

@@ -46,6 +46,13 @@ def test_repository_paths_mentioned_in_docs_exist(page: Path) -> None:
     assert [path for path in named if not any(ROOT.glob(path))] == []
 
 
+def test_pages_for_users_do_not_rely_on_those_for_contributors() -> None:
+    for_users = [page for page in MANUAL if page.parent.name != "design" and page.name != "architecture.md"]
+    linking = {page.name for page in for_users if re.search(r"\]\([./]*(design/|architecture\.md)", prose_of(page))}
+
+    assert linking == {"index.md", "features-cipher.md"}  # the contents, and a format that invites review
+
+
 def test_site_navigation_lists_every_page_once() -> None:
     listed = re.findall(r"^ +- (?:.+: )?(?!repository/)(\S+\.md)$", (ROOT / "mkdocs.yml").read_text(), re.MULTILINE)
 

@@ -1,6 +1,7 @@
 """The reference is complete, and its generated pages are those that the code produces."""
 
 import inspect
+import pydoc
 import re
 import subprocess
 import sys
@@ -102,6 +103,15 @@ def test_retired_names_are_omitted_from_dir_and_the_main_pages(name: str) -> Non
 
     assert set(module.__all__) - set(dir(module)) == retired & set(module.__all__) != set()
     assert retired.isdisjoint(re.findall(r"^:::.*\.(\w+)", main_pages, re.MULTILINE))
+
+
+def test_every_api_page_begins_with_a_command_that_shows_a_docstring() -> None:
+    for page in (REFERENCE / "api").iterdir():
+        _title, _, first_line, *lines = page.read_text().splitlines()
+        (name,) = re.findall(r"`python -m pydoc (\S+)`", first_line)
+
+        assert f"::: {name}" in lines, page.name
+        assert pydoc.locate(name).__doc__, page.name
 
 
 def test_reply_of_every_fop_is_listed_with_its_fields() -> None:

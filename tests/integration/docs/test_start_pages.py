@@ -34,12 +34,14 @@ def test_installation_page_lists_every_extra_for_users():
     assert set(listed) == set(extras) - {"programs", "dev", "docs"}
 
 
-def test_glossary_has_only_terms_that_other_guides_use():
-    guides = {page.name: page.read_text().lower() for page in ROOT.glob("docs/guide/*.md")}
-    terms = re.findall(r"(?m)^\| (.+?) \|", guides.pop("concepts.md"))[1:]
+def test_glossary_has_only_terms_that_other_pages_for_users_use():
+    pages = [*ROOT.glob("docs/guide/*.md"), *ROOT.glob("docs/reference/*.md")]
+    texts = {page: page.read_text().lower() for page in pages}
+    terms = re.findall(r"(?m)^\| (.+?) \|", texts.pop(ROOT / "docs/guide/concepts.md"))[1:]
+    others = "".join(texts.values())
 
     assert terms
-    assert [term for term in terms if not re.search(rf"\b{term}s?\b", "".join(guides.values()))] == []
+    assert [term for term in terms if not re.search(rf"\b{term}s?\b", others)] == []
 
 
 def test_guides_stay_short():
