@@ -181,6 +181,8 @@ nav:
           - design/cipher.md
           - design/wire.md
           - design/glusterfs.md
+          - design/mounts.md
+          - design/testing-kit.md
           - design/failures.md
           - design/fast-paths.md
           - design/sharing.md

@@ -35,7 +35,7 @@ def test_installation_page_lists_every_extra_for_users():
 
 
 def test_glossary_has_only_terms_that_other_pages_for_users_use():
-    pages = [*ROOT.glob("docs/guide/*.md"), *ROOT.glob("docs/reference/*.md")]
+    pages = [*ROOT.glob("docs/guide/*.md"), *ROOT.glob("docs/reference/**/*.md")]
     texts = {page: page.read_text().lower() for page in pages}
     terms = re.findall(r"(?m)^\| (.+?) \|", texts.pop(ROOT / "docs/guide/concepts.md"))[1:]
     others = "".join(texts.values())
