@@ -171,10 +171,10 @@ class Creation(WholeValue):
                 await super()._probe_support()
                 self._is_conditional = True
 
-    async def _begin(self) -> None:
+    async def _begin(self, small: bytes | None = None) -> None:
         if (await self._volume._paths.place(self._path)).iatt is not None:  # as with O_EXCL, even a dangling symlink
             raise fail(errno.EEXIST)
-        await super()._begin()
+        await super()._begin(small)
 
     async def _publish(self) -> None:
         if self._is_conditional:

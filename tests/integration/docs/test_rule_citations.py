@@ -1,0 +1,59 @@
+"""Each rule of the strict protocol names the functions that implement it, whose docstrings begin with its number."""
+
+import ast
+import re
+from collections import defaultdict
+from pathlib import Path
+
+ROOT = Path(__file__).parents[3]
+PAGE = (ROOT / "docs/design/strict-writes.md").read_text()
+SOURCE = ROOT / "translators"
+STRICT = SOURCE / "cluster/afr/strict"
+NUMBERS = r"\d+(?:(?:, | and | to )\d+)*"
+
+
+def numbers_in(text):
+    return [int(each) for each in re.findall(r"\d+", text)]
+
+
+def named_by_rule():
+    """Return the functions that each rule lists after `Code:`. A rule ends at the next line without an indent."""
+    rules = re.findall(r"^(\d+)\. (\*\*.*\n(?:(?: +.*)?\n)*)", PAGE.partition("## Rules for")[2], re.MULTILINE)
+    return {int(number): set(re.findall(r"`(.+?)`", text.partition("Code:")[2])) for number, text in rules}
+
+
+def functions_in(node, prefix):
+    for each in node.body:
+        if isinstance(each, ast.ClassDef):
+            yield from functions_in(each, f"{prefix}.{each.name}")
+        elif isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef):
+            yield f"{prefix}.{each.name}", ast.get_docstring(each) or ""
+
+
+def citing_by_rule():
+    found = defaultdict(set)
+    for path in SOURCE.rglob("*.py"):
+        if '"""Rule' in (text := path.read_text()):
+            top = next(each for each in (STRICT, STRICT.parent, SOURCE) if path.is_relative_to(each))
+            module = ".".join(path.relative_to(top).with_suffix("").parts)
+            for name, docstring in functions_in(ast.parse(text), module):
+                if cited := re.match(rf"Rules? ({NUMBERS}):", docstring):
+                    for number in numbers_in(cited[1]):
+                        found[number].add(name)
+    return found
+
+
+def test_rules_are_numbered_without_a_gap_and_each_names_a_function():
+    named = named_by_rule()
+    assert list(named) == list(range(1, len(named) + 1))
+    assert [number for number, functions in named.items() if not functions] == []
+
+
+def test_rule_names_exactly_the_functions_that_cite_it():
+    assert named_by_rule() == citing_by_rule()
+
+
+def test_code_mentions_only_rules_that_exist():
+    text = "".join(path.read_text() for path in STRICT.glob("*.py"))
+    mentioned = {number for each in re.findall(rf"\b[Rr]ules? ({NUMBERS})", text) for number in numbers_in(each)}
+    assert mentioned <= named_by_rule().keys()
