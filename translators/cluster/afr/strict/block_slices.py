@@ -144,7 +144,7 @@ class BlockSlices(SlicedHeal[BlockList, Ranges]):
         """The sinks that get every block, because their sync has failed."""
         self.emptied: set[int] = set()
         """The sinks that have been emptied by rule 30. If one refuses a write again, it leaves the hold."""
-        self.has_turn = False
+        self.has_healer_lock = False
         """The copies were synced without the lock, and no other healer is known to work on the sinks."""
 
     async def step(self, transaction: Transaction, hold: Hold) -> Copier | None:
@@ -174,8 +174,8 @@ class BlockSlices(SlicedHeal[BlockList, Ranges]):
     async def between_slices(self, turn: AsyncExitStack) -> None:
         if not self.work.todo:  # the slice has paused only for its disputes
             await self._arbitrate()
-        elif self.sinks and not self.has_turn:
-            await self._wait_for_turn(turn, self.sinks)
+        elif self.sinks and not self.has_healer_lock:
+            await self._take_healer_lock(turn, self.sinks)
             await self.sync()
         if not self.watched:
             return
@@ -185,10 +185,10 @@ class BlockSlices(SlicedHeal[BlockList, Ranges]):
         if has_paused and self.is_contended and self.sinks:  # rule 40: leave little to sync under the lock
             await self.sync()
 
-    async def _wait_for_turn(self, turn: AsyncExitStack, sinks: Collection[int]) -> None:
+    async def _take_healer_lock(self, turn: AsyncExitStack, sinks: Collection[int]) -> None:
         """Rule 40: take turns with other healers, since each would take the other's writes for changes."""
         afr, lock = self.afr, InodeLock(Loc(self.gfid), Flock())
-        self.has_turn = True  # even if the lock fails, since it only saves work
+        self.has_healer_lock = True  # even if the lock fails, since it only saves work
         call = afr.replicas.own_call().with_xdata(Request.PLAIN.xdata)
         first_sink = afr.replicas.in_order(sinks)[:1]  # every healer of that sink reaches it
         filled = min(iatt.size for iatt in self.watched.values())
@@ -298,6 +298,8 @@ class Slice:
         """A replica cannot watch, so this slice is the last (rule 36)."""
         self._first_sinks = self._sinks
         self._prepared: set[int] = set()
+        self._written = Ranges()
+        """The blocks that this slice has written to any sink, so that `_sizes` no longer shows them to be holes."""
         self._damaged: set[int] = set()
         """The sinks that have refused a write, and are still to be emptied."""
         self._preparing: ReplyFuture[None] | None = None
@@ -395,7 +397,7 @@ class Slice:
         if self._must_keep_hold:
             return False
         is_large = self._largest.size > SYNC_BLOCKS * copying.BLOCK_BYTES
-        if is_large and self._sinks and not heal.has_turn:
+        if is_large and self._sinks and not heal.has_healer_lock:
             return True  # the first record to be stored would sync all that writers have left in the cache
         if self._quota > 0:
             return False
@@ -500,9 +502,11 @@ class Slice:
     async def _write(self, sinks: Collection[int], source: int, data: bytes, offset: int) -> None:
         heal, hold, copier = self._heal, self._hold, self._copier
         data = data.ljust(min(copying.BLOCK_BYTES, self._size - offset), b"\0")
+        is_first_write = offset not in self._written  # a disputed block is done again if the current copies change
         for sink in sinks:
-            if offset >= self._sizes[sink] and is_zeros(data):  # it stays a hole
+            if is_first_write and offset >= self._sizes[sink] and is_zeros(data):  # it stays a hole
                 continue
+            self._written.add(offset, offset + copying.BLOCK_BYTES)
             try:
                 await self._prepare(sink, source)
                 await copier.write_block(sink, data, offset, may_refuse=sink not in heal.emptied)
