@@ -6,7 +6,7 @@ import io
 from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Iterable, Iterator
 from contextlib import closing
 from inspect import isawaitable, iscoroutinefunction
-from typing import Any, Protocol, TypeAlias, TypeGuard
+from typing import Any, Protocol, TypeAlias, TypeGuard, cast
 
 from volgraph.graph import Buffer
 from volgraph.graph.runtime.seams import Blocking
@@ -37,7 +37,7 @@ def is_buffer(data: Any) -> TypeGuard[Buffer]:
 def pieces(data: Any) -> Iterator[Buffer]:
     """Return an iterator that has read nothing yet. A file is read in blocks, since a line may have any length."""
     if is_buffer(data) or isinstance(data, str):
-        return iter([octets(data)])
+        return iter([octets(cast(Buffer, data))])  # that refuses a str, with a hint
     if isinstance(data, io.TextIOBase):
         raise TypeError("a binary file is required: open it with mode 'rb'")
     if hasattr(data, "read") and not iscoroutinefunction(data.read):

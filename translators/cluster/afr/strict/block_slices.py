@@ -186,7 +186,7 @@ class BlockSlices(SlicedHeal[BlockList, Ranges]):
             await self.sync()
 
     async def _take_healer_lock(self, turn: AsyncExitStack, sinks: Collection[int]) -> None:
-        """Rule 40: take turns with other healers, since each would take the other's writes for changes."""
+        """Rule 40: exclude other healers, since each would take the other's writes for changes."""
         afr, lock = self.afr, InodeLock(Loc(self.gfid), Flock())
         self.has_healer_lock = True  # even if the lock fails, since it only saves work
         call = afr.replicas.own_call().with_xdata(Request.PLAIN.xdata)
