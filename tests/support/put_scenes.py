@@ -11,6 +11,7 @@ import volgraph
 from volgraph import VersionConflictError, testing
 from volgraph.graph import Call, Fd
 from volgraph.translators import Afr, Client, Memory, Server, Trash
+from volgraph.translators.common.data_loss import FILES_MAX
 from volgraph.translators.storage import permissions as acl
 from volgraph.vfs.put import Upload
 
@@ -232,12 +233,15 @@ async def concurrent_puts_survive_power_loss(callers=8):
                 assert await made.two.read_bytes(path) == data, f"{path} is outdated"
 
 
-async def reload_and_power_loss_before_the_sync():
-    """The temporary file of a small put keeps its size, but loses its data, and the new graph has not seen it."""
+async def forgotten_and_lost_before_the_sync(cause):
+    """The temporary file of a small put keeps its size but loses its data, after a reload or many other changes."""
     sync_inline = Upload._sync_inline
 
     async def after_the_loss(upload, inline):
-        await made.one.reconfigure(made.spec + ANOTHER_TOP)
+        if cause == "reload":
+            await made.one.reconfigure(made.spec + ANOTHER_TOP)
+        else:
+            made.one._caller.operations += FILES_MAX // 4
         for disk in made.disks.values():
             await disk.writev(Call(), Fd(upload._staged.gfid), bytes(len(inline.data)), 0)
         await sync_inline(upload, inline)

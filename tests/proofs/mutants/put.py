@@ -15,7 +15,7 @@ from tests.support.cluster import replacing_renames
 from volgraph.graph.xdata import PRE_IMAGE_KEY
 from volgraph.translators.cluster.afr.strict.fops import StrictFops
 from volgraph.translators.cluster.unify import backlog, entry_ops, transaction
-from volgraph.vfs.put import Upload, sync_directories
+from volgraph.vfs.put import Inline, Upload, sync_directories
 
 
 async def rename_unchecked(real, upload):
@@ -52,10 +52,6 @@ async def never(real, upload):
 
 def skip_if_another_waits(real, fops, call, fd):
     return anyio.lowlevel.checkpoint() if fops._unsent_syncs else real(fops, call, fd)
-
-
-async def trust_inline_sync(real, upload, inline):
-    await real(upload, inline._replace(nodes=upload._caller.graph.nodes))
 
 
 def by_scene(events):
@@ -135,7 +131,7 @@ PUT = (
     Mutant(
         "U13",
         "a small put trusts the sync of its file after a reload",
-        wrapping(Upload, "_sync_inline", trust_inline_sync),
-        by_assertion("acked-writes-kept", put_scenes.reload_and_power_loss_before_the_sync),
+        returning(Inline, "may_be_forgotten", False),
+        by_assertion("acked-writes-kept", partial(put_scenes.forgotten_and_lost_before_the_sync, "reload")),
     ),
 )

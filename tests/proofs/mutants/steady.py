@@ -82,12 +82,20 @@ async def other_client_changes_the_other_replicas():
                 assert await file.pread(3, 0) == b"new", "a read has missed another client's write"
 
 
-async def replica_returns_stale(is_held):
+async def directory_returns_stale():
+    async with owner() as (disks, vol):
+        async with disks.without("a"):
+            await vol.utime("/y/d", ns=(0, 10**9))
+        await become_steady(vol)
+        assert (await vol.stat("/y/d")).st_mtime_ns == 10**9, "a stale copy has supplied the attributes"
+
+
+async def held_file_has_a_stale_copy():
     async with owner() as (disks, vol):
         async with disks.without("a"):
             await write_in_place(vol, PATH, b"new")
         async with vol.open(PATH, "r+b") as file:
-            await (file.pwrite(b"n", 0) if is_held else vol.stat(PATH))
+            await file.pwrite(b"n", 0)
             assert await file.pread(3, 0) == b"new", "a stale copy was read"
 
 
@@ -172,17 +180,41 @@ async def directory_returns_by_a_cancelled_move():
         await require_final_name(vol)
 
 
-async def copy_is_cut_out_of_band(is_stat):
+async def copy_is_cut_out_of_band():
     async with owner() as (disks, vol), vol.open(PATH) as file:
         os.truncate(f"{disks.top}/a{PATH}", 1)
-        size = (await vol.stat(PATH)).st_size if is_stat else len(await file.pread(3, 0))
-        assert size == 3, "a copy that was cut out of band was read"
+        assert await file.pread(3, 0) == b"old", "a copy that was cut out of band was read"
+
+
+async def copy_is_restored(is_chmod):
+    """A backup with an older term overwrites the copy on `a` in place, after a chmod or a write."""
+    async with owner() as (disks, vol), vol.open(PATH) as file:
+        path = disks.top / "a" / PATH[1:]
+        backup, gfid = path.stat(), await gfid_of(vol, PATH)
+        async with disks.without("c"):
+            await (vol.chmod(PATH, 0o600) if is_chmod else write_in_place(vol, PATH, b"new"))
+        await vol.heal()
+        if not is_chmod:
+            await vol.utime(PATH, ns=(0, backup.st_mtime_ns + 10**9))
+        await become_steady(vol)
+        mtime_ns = path.stat().st_mtime_ns if is_chmod else backup.st_mtime_ns
+        await disks.bricks["a"].xattrop(Call(pid=-6), Loc(gfid), XattropKind.GET_AND_SET, {RECORD_KEY: Record().pack()})
+        path.write_bytes(b"old")
+        path.chmod(backup.st_mode)
+        os.utime(path, ns=(0, mtime_ns))
+        if is_chmod:
+            assert (await vol.stat(PATH)).st_mode & 0o777 == 0o600, "a restored copy has supplied the mode"
+        else:
+            assert await file.pread(3, 0) == b"new", "a restored copy was read"
 
 
 async def copy_has_lost_its_data_in_a_failed_sync():
     async with owner() as (disks, vol), vol.open(PATH) as file:
         disks.bricks["a"].brick.failed_syncs.add(await gfid_of(vol, PATH))
-        (disks.top / "a" / PATH[1:]).write_bytes(bytes(3))
+        path = disks.top / "a" / PATH[1:]
+        mtime_ns = path.stat().st_mtime_ns
+        path.write_bytes(bytes(3))
+        os.utime(path, ns=(0, mtime_ns))
         assert await file.pread(3, 0) == b"old", "a copy whose sync has failed was read"
 
 
@@ -226,15 +258,15 @@ STEADY = (
     ),
     Mutant(
         "SO2",
-        "a file with a stale copy is steady",
+        "an object with a stale copy is steady",
         wrapping(SteadyReader, "is_steady", any_current_copy_suffices),
-        by(replica_returns_stale, False),
+        by(directory_returns_stale),
     ),
     Mutant(
         "SO3",
         "a held file with a stale copy is steady",
         wrapping(SteadyReader, "is_steady", any_idle_hold_suffices),
-        by(replica_returns_stale, True),
+        by(held_file_has_a_stale_copy),
     ),
     Mutant(
         "SO4",
@@ -260,12 +292,18 @@ STEADY = (
         entries_are_never_forgotten,
         by(directory_returns_by_a_cancelled_move),
     ),
-    Mutant("SO8", "the replicas need not agree", returning(steady, "alike", True), by(copy_is_cut_out_of_band, True)),
+    Mutant("SO8", "the replicas need not agree", returning(steady, "_are_equal", True), by(copy_is_restored, True)),
     Mutant(
         "SO9",
         "the size of the copy that is read is not checked",
-        returning(SteadyReader, "_has_known_size", True),
-        by(copy_is_cut_out_of_band, False),
+        returning(SteadyReader, "_is_as_known", True),
+        by(copy_is_cut_out_of_band),
+    ),
+    Mutant(
+        "SO11",
+        "the mtime of the copy that is read is not checked",
+        wrapping(steady, "version_of", lambda real, replica, iatt: real(replica, iatt)._replace(mtime_ns=mock.ANY)),
+        by(copy_is_restored, False),
     ),
     Mutant(
         "SO10",

@@ -17,6 +17,7 @@ from tests.support.put_scenes import (
     append,
     check,
     check_replacement,
+    forgotten_and_lost_before_the_sync,
     read,
     recommended,
     scene,
@@ -253,3 +254,7 @@ def test_small_put_reports_a_temporary_file_that_is_removed_before_its_sync():
             assert await made.two.read_bytes(PATH) == b"-"
 
     testing.run(main, 0)
+
+
+def test_small_put_checks_its_data_after_too_many_other_changes():
+    testing.run(partial(forgotten_and_lost_before_the_sync, "changes"), 0)

@@ -34,6 +34,7 @@ from volgraph.translators import (
     WriteBehind,
 )
 from volgraph.translators.storage import permissions as acl
+from volgraph.vfs.put import Upload
 from volgraph.vfs.staging import staged_name
 
 pytestmark = pytest.mark.anyio
@@ -411,6 +412,37 @@ async def test_small_file_keeps_a_mode_that_forbids_its_owner_to_read(mirror):
     await mirror.put("/f", b"new")
     act_as(mirror, 0)
     assert (await mirror.read_bytes("/f"), S_IMODE((await mirror.stat("/f")).st_mode)) == (b"new", 0o200)
+
+
+@pytest.mark.parametrize("change", ["chmod", "chown", "ACL", "creation"])
+async def test_small_file_gets_the_permissions_that_its_target_has_at_the_commit(mirror, monkeypatch, change):
+    async def change_and_sync(upload, inline):
+        if change == "creation":
+            await (await mirror.open("/f", "xb", permissions=0o600)).close()
+        elif change == "ACL":
+            await mirror.setxattr("/f", acl.ACCESS, ACL)
+        else:
+            await (mirror.chmod("/f", 0o600) if change == "chmod" else mirror.chown("/f", 5, 6))
+        expected.append(await access_of(mirror, "/f"))
+        await sync_inline(upload, inline)
+
+    if change != "creation":
+        await (await mirror.open("/f", "xb", permissions=0o640)).close()
+    expected, sync_inline = [], Upload._sync_inline
+    monkeypatch.setattr(Upload, "_sync_inline", change_and_sync)
+    version = await mirror.put("/f", b"new")
+    assert [await access_of(mirror, "/f")] == expected
+    assert (await read(mirror, "/f"), await names(mirror)) == ((b"new", version), ["f"])
+
+
+async def test_replaced_small_file_takes_neither_the_group_nor_the_acl_of_its_directory(mirror):
+    await mirror.put("/f", b"old")
+    before = await access_of(mirror, "/f")
+    await mirror.chown("/", 0, 77)
+    await mirror.chmod("/", 0o2777)
+    await mirror.setxattr("/", acl.DEFAULT, ACL)
+    await mirror.put("/f", b"new")
+    assert await access_of(mirror, "/f") == before
 
 
 async def access_of(vol, path):
