@@ -1,5 +1,7 @@
 """`check_application` finds an ordinary bug in each of four small applications, and passes their correct versions."""
 
+import warnings
+
 import pytest
 
 from examples import job_queue
@@ -50,7 +52,7 @@ def test_bug_needs_a_kill(name, monkeypatch):
 @pytest.mark.parametrize(
     ("name", "function", "bug", "replay"),
     [
-        ("content_store", "write_blob", content_store.write_blob_in_place, "seed 888; one@create:9 kill"),
+        ("content_store", "write_blob", content_store.write_blob_in_place, "seed 888; one@call:3 kill"),
         # A default search can miss these two.
         (
             "content_store",
@@ -83,7 +85,9 @@ def test_search_finds_a_pipe_that_writes_in_place(options, monkeypatch):
         patch.setattr(VolumeFileSystem, "_store", store_in_place)
         check_application(table.scenario, **options)
 
-    check_application(table.scenario, replay=caught.value.replay)
+    with warnings.catch_warnings():  # the moment of the fault may be a request that only the bug sends
+        warnings.filterwarnings("ignore", "no fault of this replay has struck")
+        check_application(table.scenario, replay=caught.value.replay)
 
 
 @pytest.mark.parametrize("options", [pytest.param(FEW, id="few"), nightly({}, id="default")])

@@ -101,6 +101,7 @@ async def test_holder_of_a_file_lock_keeps_its_grace():
         y.open(PATH, "r+b") as theirs,
         ours.lock(),
     ):
+        await anyio.sleep(3)  # the timers of a frozen host keep running, so no request may be in flight
         cluster.network.freeze("x", 88)
         with anyio.move_on_after(89) as waiting:
             await theirs.lock().__aenter__()

@@ -51,8 +51,8 @@ async def owned(bench: FopBench, mode: int, name: bytes = b"file", parent: Gfid 
     return gfid
 
 
-async def owned_directory(bench: FopBench, mode: int) -> Gfid:
-    gfid = await bench.directory(b"directory")
+async def owned_directory(bench: FopBench, mode: int, name: bytes = b"directory") -> Gfid:
+    gfid = await bench.directory(name)
     await set_owner_and_mode(bench, gfid, mode)
     return gfid
 

@@ -56,7 +56,7 @@ _WRITES = (Do.WRITE, Do.APPEND)
 _FOPS = {**dict.fromkeys(_WRITES, "writev"), Do.CHMOD: "setattr", **{do: do.value for do in ENTRY_CHANGES}}
 
 
-def draw_failovers(seed: int, tree: Tree) -> tuple[Workload, list[Fault]]:
+def draw_failovers(seed: int, tree: Tree, rounds: int = ROUNDS) -> tuple[Workload, list[Fault]]:
     """Return steps for three clients, and faults that leave each of them a majority at all times."""
     rng = random.Random(f"{seed}/failovers")
     mix, paths = rng.choice(MIXES), {b"", b"d", b"e", b"d/x"}
@@ -71,7 +71,7 @@ def draw_failovers(seed: int, tree: Tree) -> tuple[Workload, list[Fault]]:
     for number, path in enumerate((b"d", b"e", b"d/x", LOG), 1):
         add(0, 0.3 * number, PathOperation(Do.MKDIR if number < 3 else Do.CREATE, path), sync=True)
     start = 2.0
-    for _ in range(ROUNDS):
+    for _ in range(rounds):
         victim, *stale = _draw_victims(rng, tree)
         clients = rng.sample(range(CLIENTS), rng.choice((1, 1, 2, 3)))
         operations = _draw_operations(rng, mix, paths)
