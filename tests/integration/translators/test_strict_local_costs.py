@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager, contextmanager
 import pytest
 
 import volgraph
+from tests.support.simulation.steady import counting_shortcuts
 from volgraph.testing import simulated
 from volgraph.translators import Afr, Posix
 
@@ -69,6 +70,18 @@ async def test_read_costs_about_as_much_as_under_the_default_rules(tmp_path, nam
     for owner in ("the one that created the files", "the next one"):
         strict = await calls_of(tmp_path / "strict", Afr.recommended, operation)
         assert strict <= factor * await calls_of(tmp_path / "default", Afr, operation), owner
+
+
+async def test_first_read_of_a_new_file_checks_no_terms(tmp_path):
+    async with mirror(tmp_path) as (vol, _):
+        await asyncio.sleep(3)
+        for number in range(CALLS):
+            await vol.write_bytes(f"{DEEP}/new{number}", BLOCK)
+            await asyncio.sleep(0)
+        with counting_shortcuts(counts := Counter()):
+            for number in range(CALLS):
+                assert await vol.read_bytes(f"{DEEP}/new{number}") == BLOCK
+    assert counts == {"steady stats": CALLS, "steady reads": CALLS}
 
 
 @pytest.mark.parametrize(("callers", "syncs_max", "of_directory_max"), [(1, 4.5, 2), (16, 2, 0.75)])
