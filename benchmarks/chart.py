@@ -47,11 +47,6 @@ HEADLINES = {
         "git clone": ("deployed", "mount: git clone"),
         "ls -lR": ("deployed", "mount: ls -lR"),
     },
-    "Recovery of 200,000 files, against 20,000": {
-        "a server restarts": ("recovery", "200,000 against 20,000 in many: restart"),
-        "all hosts lose power": ("recovery", "200,000 against 20,000 in many: power-cut"),
-        "a new disk": ("recovery", "200,000 against 20,000 in many: new-disk"),
-    },
     "Default rules, against GlusterFS": {
         "two local replicas: create": ("paths", CREATE),
         "two servers: stat": ("served paths", "stat"),

@@ -414,7 +414,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--events", type=_list_of(str), metavar="EVENT,...", help=",".join(EVENTS))
     about = "measure the volgraph of that checkout instead"
     parser.add_argument("--checkout", type=checkout_directory, default=ROOT, metavar="DIR", help=about)
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write the rows to FILE too, for the chart")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="write the rows to FILE too")
     options = parser.parse_args(arguments)
     chosen = {field: value for field in Plan._fields if (value := getattr(options, field, None))}
     plan = (QUICK_PLAN if options.quick else Plan())._replace(**chosen)

@@ -40,7 +40,7 @@ def test_table_has_every_event():
     assert [row.name.partition(": ")[2] for row in table.rows if row.figure] == ["event", "no fault", *recovery.EVENTS]
 
 
-def test_json_has_the_growth_that_the_chart_draws(tmp_path, monkeypatch):
+def test_json_has_the_growth_from_the_smallest_volume(tmp_path, monkeypatch):
     def cost(site, puts=1):
         return recovery.Cost(1, 1, 1, 1, puts, 1, seconds=site.files + 40_000)
 
@@ -51,8 +51,8 @@ def test_json_has_the_growth_that_the_chart_draws(tmp_path, monkeypatch):
     recovery.main(["--json", str(tmp_path / "recovery.json")])
 
     ratios = chart.read_ratios(tmp_path / "recovery.json")
-    drawn = [row for bars in chart.HEADLINES.values() for row in bars.values() if row[0] == recovery.RECOVERY]
-    assert [ratios[row] for row in drawn] == [4, 4, 4]
+    rows = [f"200,000 against 20,000 in many: {event}" for event in ("restart", "power-cut", "new-disk")]
+    assert [ratios[recovery.RECOVERY, row] for row in rows] == [4, 4, 4]
 
 
 def test_table_names_missing_privilege(monkeypatch):
