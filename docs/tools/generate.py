@@ -104,8 +104,8 @@ EXIT_CONDITIONS = {
         " times out",
     ),
     "scrub": (
-        "nothing is left to do",
-        "something is pending, in conflict or failed, or if an offline part may hide such files",
+        "all replicas were compared, and nothing is left to do",
+        "something is pending, in conflict or failed, or if any replica or other part is offline",
     ),
     "resolve": ("nothing is left to do at the path", "the rule is invalid, or a conflict or another problem remains"),
     "versions": ("the conflict copies were listed or removed", "they could not be"),

@@ -584,6 +584,7 @@ def test_three_servers_become_five_and_three_again_beside_writer(releases, writt
             host.boot()
         wait_until_active(app, MOUNT)
         app.run(f"cmp /root/before {POINT}/before; cmp /root/resized.out {POINT}/resized/log")
+        app.wait_for(f"volgraph status --check {SPEC}")  # the mount needs only a majority, and the scrub needs all
         assert "0 healed, 0 pending, 0 in conflict, 0 failed" in app.output(f"volgraph scrub --wait 60 {SPEC}")
 
 

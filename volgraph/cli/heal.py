@@ -124,9 +124,10 @@ class HealOutcome:
             tree = await volume.admin.status()  # includes the volumes behind servers
         return cls(volume.graph, report, found, decisions, tree, quarantined, missing)
 
-    @property
-    def is_complete(self) -> bool:
-        """Whether every file was seen, and nothing is left to heal or to decide."""
+    def is_complete(self, job: HealJob) -> bool:
+        """Return whether the job has seen all that it covers, and nothing is left to heal or to decide."""
+        if job.verify and self.missing:  # no pending counter shows bit rot, so a scrub must read every replica
+            return False
         # Only a mirror has an offline child's files elsewhere, and in a tree that child may hide a subtree's heals.
         has_unseen_files = any(not parent.is_mirror or is_tiered(self.tree) for parent, _ in self.missing)
         needs_operator = self.quarantined or self.decisions or is_left(self.found)
@@ -168,9 +169,10 @@ def register(commands: Any) -> None:
 
 def _add_heal(commands: Any) -> None:
     about = (
-        "Each object gets one line of output. `healed`: all replicas are now equal. `pending`: a replica"
-        " is offline; heal again when it is back. `conflict`: the replicas have different versions and"
-        " you must choose one; the command for each version is shown. `failed`: an error occurred."
+        "Each object gets one line of output. `healed`: all replicas are now equal. `pending`: not"
+        " healed yet, because a replica is offline or you have passed `--info`. `conflict`: the replicas have"
+        " different versions and you must choose one; the command for each version is shown. `failed`: an error"
+        " occurred."
         " `away`: a replica or another part of the volume is offline, and the files of that part are not"
         " healed. Mirrors behind servers are healed too. The exit status is 1 if anything is left to do."
     )
@@ -426,7 +428,7 @@ async def _run_job(args: argparse.Namespace, job: HealJob) -> int:
         healed.end(report.healed)
         for line in outcome.lines(job, words, limit, args.list):
             print(line)
-    return 0 if outcome.is_complete else 1
+    return 0 if outcome.is_complete(job) else 1
 
 
 async def _list_or_heal(args: argparse.Namespace, job: HealJob, volume: Volume, healed: HealedLines) -> HealReport:

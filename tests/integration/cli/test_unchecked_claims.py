@@ -32,3 +32,16 @@ def test_scrub_warns_only_if_there_is_no_mirror(capfd):
     assert "not checked for bit rot" in capfd.readouterr().err
     assert main(["init", "mirror.vol", "c", "d"]) == main(["scrub", "mirror.vol"]) == 0
     assert "bit rot" not in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("rules", [["--recommended"], []], ids=["recommended", "default"])
+def test_scrub_fails_while_a_replica_is_offline(rules, capfd):
+    assert main(["init", *rules, "mirror.vol", "c", "d", "e"]) == 0
+    assert main(["cp", "a/photo", "mirror.vol:/photo"]) == 0
+    Path("e").rename("unplugged")
+    assert main(["heal", "mirror.vol"]) == 0
+    capfd.readouterr()
+    assert main(["scrub", "mirror.vol"]) == 1
+    assert "replica e is offline" in capfd.readouterr().out
+    Path("unplugged").rename("e")
+    assert main(["scrub", "mirror.vol"]) == 0
