@@ -61,6 +61,11 @@ def pytest_collection() -> Iterator[None]:
         gc.enable()
 
 
+def pytest_collection_finish() -> None:
+    """Hide this run's options from tests that start pytest themselves. A worker of xdist has read them by now."""
+    os.environ.pop("PYTEST_ADDOPTS", None)
+
+
 _HAS_VIRTUAL_CLOCK = pytest.StashKey[bool]()
 
 

@@ -11,7 +11,6 @@ from tests.support.paths import ROOT
 
 def run(*command: str | Path, directory: Path, path: Path | None = None) -> str:
     env = dict(os.environ)
-    env.pop("PYTEST_ADDOPTS", None)
     if path is not None:
         env["PYTHONPATH"] = str(path)
     done = subprocess.run([sys.executable, *map(str, command)], cwd=directory, env=env, capture_output=True, text=True)
