@@ -133,7 +133,8 @@ def _advice(
         yield Remedy("a database and its -wal or -journal file belong together: open them in place, or move them all")
     elif whole:
         which = "one" if whole == files else "a whole copy"
-        yield Remedy(f"to use {which} in place of its file", ("volgraph", "mv", f"{SPEC}:{whole[0]}", f"{SPEC}:{file}"))
+        yield Remedy("compare a conflict copy with its file first: after bit rot, the conflict copy is the damaged one")
+        yield Remedy(f"to overwrite its file with {which}", ("volgraph", "mv", f"{SPEC}:{whole[0]}", f"{SPEC}:{file}"))
     if directories:
         rename = ("volgraph", "mv", f"{SPEC}:{directories[0]}", f"{SPEC}:{own_name}")
         yield Remedy("a directory may have files that exist nowhere else; to keep it", rename)
