@@ -5,6 +5,7 @@ It needs root and `apt install mergerfs`, and takes a minute. Both pool three di
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -41,7 +42,11 @@ def mergerfs_mounted(workdir: Path) -> Iterator[Path]:
 
 
 def main() -> int:
-    compare({"mergerfs": mergerfs_mounted, "volgraph": ours_mounted}, TURNS, is_quick(__doc__))
+    quick = is_quick(__doc__)
+    if shutil.which("mergerfs") is None:
+        print("NOT RUN: needs mergerfs", file=sys.stderr)
+        return 1
+    compare({"mergerfs": mergerfs_mounted, "volgraph": ours_mounted}, TURNS, quick)
     return 0
 
 
