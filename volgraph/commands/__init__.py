@@ -1,1 +1,0 @@
-"""Released import path of `volgraph.cli.pages`."""

@@ -1,3 +1,0 @@
-"""Public import path of the linearizability checker."""
-
-from .simulation.linearizability import *  # noqa: F403
