@@ -9,7 +9,8 @@ import errno
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 
-from ._attrs import define
+from attrs import define
+
 from .errors import fail, with_errno
 from .features import Step
 from .runtime.futures import ReadyReply, ReplyFuture, all_settled

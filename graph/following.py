@@ -6,7 +6,7 @@ from collections.abc import Callable
 from enum import StrEnum
 from typing import TypeAlias
 
-from ._attrs import define, field, frozen
+from attrs import define, field, frozen
 
 
 @frozen

@@ -10,8 +10,9 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from enum import StrEnum
 from typing import Self, TypeAlias
 
+from attrs import define, field, frozen
+
 from . import host
-from ._attrs import define, field, frozen
 from .types import Gfid, Iatt
 
 # --- reports ----------------------------------------------------------------------------------------------------------

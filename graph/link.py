@@ -8,12 +8,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from attrs import define, field
+
 from volgraph.volspec import Option, Problem, Spec, SpecError, Volume, Word
 from volgraph.volspec.errors import PROBLEMS_MAX
 from volgraph.volspec.fill import COMMAND_REFUSED, NO_COMMANDS
 
 from . import options
-from ._attrs import define, field
 from .graph import Graph, children_first, exported_volume
 from .linking.placement import misplaced_nodes
 from .linking.redaction import record_parameters, secret_options

@@ -16,9 +16,9 @@ from types import FunctionType, GenericAlias
 from typing import Any, Literal, TypeAlias, TypeVar, get_args, get_origin
 
 import attrs
+from attrs import frozen
 
 from . import host
-from ._attrs import frozen
 from .plugins.class_checks import reject_undecorated
 from .translator import Translator, as_node
 

@@ -15,8 +15,8 @@ from types import MappingProxyType
 from typing import Any, Self, TypeVar
 
 import attrs
+from attrs import field, frozen
 
-from ._attrs import field, frozen
 from .admin import mirrors_in
 from .graph import PATHS_MAX, Graph, children_first
 from .linking.render import Strokes, drawn

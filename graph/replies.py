@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from ._attrs import define
+from attrs import define
+
 from .types import Buffer, Flock, Gfid, Iatt, Xdata
 
 

@@ -11,8 +11,7 @@ from enum import IntEnum
 from typing import Any, Protocol, TypeAlias
 
 import attrs
-
-from ._attrs import define, field
+from attrs import define, field
 
 Buffer: TypeAlias = bytes | bytearray | memoryview
 """File data on its way to or from a brick. Translators forward it without copying."""

@@ -12,7 +12,8 @@ from functools import partial
 from itertools import product
 from typing import TypeAlias
 
-from ._attrs import define, field
+from attrs import define, field
+
 from .errors import ABSENT, DAMAGED, UNUSABLE
 from .features import LISTING_BYTES
 from .graph import copies_below

@@ -7,6 +7,7 @@ import os
 from collections.abc import Awaitable, Collection, Mapping
 
 import attrs
+from attrs import define, field
 
 from volgraph.graph import (
     ROOT_GFID,
@@ -24,7 +25,6 @@ from volgraph.graph import (
     fail,
     host,
 )
-from volgraph.graph._attrs import define, field
 from volgraph.graph.graph import Warn
 from volgraph.graph.helpers import attributes_to_copy, copy_attributes
 from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored

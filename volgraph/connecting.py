@@ -22,9 +22,9 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias
 from weakref import WeakSet, ref
 
 import anyio
+from attrs import define, field
 
 from volgraph.graph import Graph, ReplyFuture, Translator, host
-from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import LocalDisk, find_all
 from volgraph.graph.linking.render import options_set
 from volgraph.graph.logs import best_effort, get_logger

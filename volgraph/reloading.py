@@ -21,6 +21,7 @@ from typing import Any, NoReturn, TypeAlias
 
 import anyio
 import attrs
+from attrs import define, field
 
 from volgraph.graph import (
     ROOT_GFID,
@@ -39,7 +40,6 @@ from volgraph.graph import (
     fail,
     host,
 )
-from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Handover, LocalDisk, find_all, mirrors_in
 from volgraph.graph.graph import Origin, Warn
 from volgraph.graph.link import used_nodes

@@ -18,9 +18,9 @@ from datetime import datetime
 from typing import TypeAlias
 
 import attrs
+from attrs import define, field, frozen
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Gfid, Iatt, Loc, NewAttributes, Translator, fail, host
-from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.status import SPEC, Remedy

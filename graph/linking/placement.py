@@ -13,8 +13,8 @@ from collections.abc import Iterable, Iterator
 from enum import StrEnum
 
 import attrs
+from attrs import frozen
 
-from .._attrs import frozen
 from ..admin import Healable
 from ..graph import children_first
 from ..plugins.class_checks import warn_of_ignored_hook

@@ -9,8 +9,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
 import attrs
+from attrs import frozen
 
-from .._attrs import frozen
 from ..graph import children_first
 from ..options import REDACTED, options_of
 from ..translator import Translator

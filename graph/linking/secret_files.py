@@ -15,8 +15,8 @@ from contextlib import closing
 from typing import Any, Generic, TypeVar
 
 import anyio
+from attrs import frozen
 
-from .._attrs import frozen
 from ..errors import fail
 from ..graph import children_first
 from ..logs import get_logger, warn_lines

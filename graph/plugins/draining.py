@@ -17,8 +17,9 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import Any
 
+from attrs import define, field
+
 from .. import host
-from .._attrs import define, field
 from ..errors import fail
 from ..features import overrides
 from ..fops import FOPS

@@ -18,9 +18,9 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 import anyio
+from attrs import define, field
 
 from .. import host
-from .._attrs import define, field
 from ..net.asyncio import Sockets
 from ..net.base import Network
 from ..types import Gfid

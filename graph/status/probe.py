@@ -13,8 +13,8 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import anyio
 import attrs
+from attrs import frozen
 
-from .._attrs import frozen
 from ..admin import (
     Checkable,
     Diagnosable,

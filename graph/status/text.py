@@ -14,10 +14,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 from time import localtime, strftime, time
 
+from attrs import frozen
+
 from volgraph.volspec.errors import printable
 
 from .. import host
-from .._attrs import frozen
 from ..following import Lag
 from ..linking.redaction import redacted
 from .problems import SPEC, Problem, Remedy

@@ -7,9 +7,9 @@ from functools import reduce
 from operator import and_, or_
 
 import attrs
+from attrs import frozen
 
 from volgraph.graph import Call, Gfid, Iatt, Loc, LookedUp, Translator, Xdata
-from volgraph.graph._attrs import frozen
 from volgraph.graph.xdata import HOST_OWNED_KEY, HostOwned
 from volgraph.translators.storage import permissions
 from volgraph.translators.storage.permissions import (

@@ -17,7 +17,8 @@ import errno
 import struct
 from typing import Protocol
 
-from volgraph.graph._attrs import frozen
+from attrs import frozen
+
 from volgraph.graph.errors import fail
 from volgraph.graph.xdata import BASELINE_KEY
 

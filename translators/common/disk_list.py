@@ -6,8 +6,9 @@ import errno
 import json
 from collections.abc import Collection
 
+from attrs import frozen
+
 from volgraph.graph import Xdata, fail
-from volgraph.graph._attrs import frozen
 
 from .cluster import NAMESPACE_ID, Label
 

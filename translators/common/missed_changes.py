@@ -26,8 +26,8 @@ from functools import lru_cache
 from hashlib import blake2s
 
 import attrs
+from attrs import field, frozen
 
-from volgraph.graph._attrs import field, frozen
 from volgraph.graph.errors import fail
 from volgraph.graph.types import NULL_GFID, Call, Gfid, Iatt
 from volgraph.graph.xdata import CHECK_ONLY_KEY, MISSED_KEY, PRE_IMAGE_KEY

@@ -6,8 +6,9 @@ import errno
 import os
 import re
 
+from attrs import frozen
+
 from volgraph.graph import host
-from volgraph.graph._attrs import frozen
 from volgraph.graph.helpers import NO_FILES
 from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
 from volgraph.graph.net.base import name_of_user

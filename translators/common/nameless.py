@@ -14,9 +14,9 @@ import struct
 from collections.abc import Iterable
 
 import anyio.lowlevel
+from attrs import frozen
 
 from volgraph.graph import NULL_GFID, ROOT_LOC, Call, Gfid, Translator, fail
-from volgraph.graph._attrs import frozen
 from volgraph.graph.xdata import NAMELESS_KEY
 
 _FILE = struct.Struct(">16sQqI")

@@ -18,8 +18,9 @@ from collections.abc import Callable, Mapping
 from functools import lru_cache
 from typing import NamedTuple, TypeAlias
 
+from attrs import define, field
+
 from volgraph.graph import Call, Gfid, Iatt, fail
-from volgraph.graph._attrs import define
 from volgraph.graph.features import NO_OBJECT, Resolved
 from volgraph.graph.xdata import SUMMARIES_KEY, TERMS_KEY
 
@@ -186,7 +187,7 @@ def _series(call: Call, key: str, item_bytes: int, items_max: int) -> bytes:
 class TermedIatt(Iatt):
     """A result of `resolve` with the state of its copy. An intent counts as a dirty flag."""
 
-    term: Term = Term()
+    term: Term = field(factory=Term)
     dirty: bool = False
 
     def replaced(self, **changes: int) -> Iatt:

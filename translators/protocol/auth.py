@@ -21,9 +21,9 @@ from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING
 
 import attrs
+from attrs import frozen
 
 from volgraph.graph import fail
-from volgraph.graph._attrs import frozen
 from volgraph.graph.host import IS_WINDOWS
 from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.options import unless

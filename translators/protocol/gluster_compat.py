@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, 
 from typing import Any, TypeVar
 
 import attrs
+from attrs import define, field, frozen
 
 from volgraph.graph import (
     Acknowledged,
@@ -26,7 +27,6 @@ from volgraph.graph import (
     Xattrs,
     children_first,
 )
-from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.admin import Replicating, find_all
 from volgraph.graph.xdata import MISSED_KEY, PRE_IMAGE_KEY
 

@@ -13,8 +13,9 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping
 
+from attrs import define
+
 from volgraph.graph import Call, Gfid, Iatt, Loc
-from volgraph.graph._attrs import define
 
 
 @define

@@ -9,8 +9,9 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 
+from attrs import define, field
+
 from volgraph.graph import Call, Fd, Flock, Gfid, LockType
-from volgraph.graph._attrs import define, field
 
 from .locks import END, Lock, Ranges, Tally, as_flock, byte_range, flock_of
 

@@ -32,6 +32,7 @@ from itertools import chain
 from typing import Any, TypeVar
 
 import attrs
+from attrs import define
 
 from volgraph.graph import (
     Acknowledged,
@@ -46,7 +47,6 @@ from volgraph.graph import (
     ReplyFuture,
     fail,
 )
-from volgraph.graph._attrs import define
 from volgraph.graph.xdata import QUEUE_NOTICE_KEY, WITHDRAW_KEY
 
 # --- lock status, for session leases ----------------------------------------------------------------------------------

@@ -18,7 +18,7 @@ from typing import NamedTuple, TypeAlias
 import attrs
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Gfid, Iatt, Xdata, fail
-from volgraph.graph._attrs import cached_property
+from volgraph.graph._caching import cached_property
 from volgraph.graph.xdata import MISSED_KEY, ONE_NAME_KEY, PRE_IMAGE_KEY
 
 from ..common.missed_changes import (

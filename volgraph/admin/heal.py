@@ -12,6 +12,7 @@ from typing import TypeAlias
 
 import anyio
 import anyio.lowlevel
+from attrs import define, field, frozen
 
 from volgraph.graph import (
     NULL_GFID,
@@ -27,7 +28,6 @@ from volgraph.graph import (
     fan_out,
     host,
 )
-from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.admin import Checkable, Following, Healable, SelfHealing, find_all, members_of, mirrors_in
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.healing import (

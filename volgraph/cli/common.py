@@ -26,9 +26,9 @@ from typing import TYPE_CHECKING, Any
 from unicodedata import combining, normalize
 
 import anyio
+from attrs import frozen
 
 from volgraph.graph import Graph, Translator, all_that_is_wrong, host, load_class
-from volgraph.graph._attrs import frozen
 from volgraph.graph.linking.registry import type_name
 from volgraph.graph.linking.render import ASCII, Strokes
 from volgraph.graph.logs import best_effort, get_logger

@@ -15,9 +15,9 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import anyio.lowlevel
+from attrs import define, field
 
 from volgraph.graph import Call, Gfid, Graph, Loc, Translator, children_first, host
-from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Healable, find_all
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.status import Remedy

@@ -16,9 +16,9 @@ from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Any
 
 import attrs
+from attrs import define, field, frozen
 
 from volgraph.graph import host
-from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.healing import Conflict, HealCode, HealItem, HealProgress, HealReport, NameChange, Version
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, one_line
 from volgraph.graph.status.diagnosis import remedies_in

@@ -13,9 +13,9 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import count
 
 import attrs
+from attrs import define, field
 
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Gfid, Loc, Translator, host
-from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import STATE_DIRECTORY
 from volgraph.graph.errors import ABSENT, DAMAGED, UNUSABLE
 from volgraph.graph.helpers import NO_FILES, entries_of

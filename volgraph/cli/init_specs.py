@@ -12,8 +12,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain, pairwise
 
 import attrs
+from attrs import define, field, frozen
 
-from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.host import IS_LINUX, require_linux
 from volgraph.volspec import parse
 from volgraph.volspec.printer import quote

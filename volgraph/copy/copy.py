@@ -24,9 +24,9 @@ from itertools import groupby
 
 import anyio
 import attrs
+from attrs import define, field, frozen
 
 from volgraph.graph import host
-from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
 from volgraph.graph.runtime.concurrency import BYTES_IN_FLIGHT, Budget, open_window, run_concurrently
 

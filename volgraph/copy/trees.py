@@ -21,9 +21,9 @@ from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanag
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import anyio
+from attrs import define, field
 
 from volgraph.graph import Buffer, Call, Gfid, Loc, NewAttributes, State, host
-from volgraph.graph._attrs import define, field
 from volgraph.graph.features import INLINE_BYTES_MAX, InlineFile, features_of
 from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
 from volgraph.graph.runtime.local_names import LocalNames, require_storable

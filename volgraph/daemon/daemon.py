@@ -12,8 +12,9 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, AsyncExitStack, asynccontextmanager, nullcontext
 from typing import TYPE_CHECKING
 
+from attrs import frozen
+
 from volgraph.graph import Graph, Seams, State, Translator
-from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Listening, Membership, SelfHealing, find_all, members_of
 from volgraph.graph.host import IS_WINDOWS
 from volgraph.graph.logs import best_effort, get_logger

@@ -34,9 +34,9 @@ from functools import partial
 
 import anyio
 import attrs
+from attrs import define, field, frozen
 
 from volgraph.graph import Gfid, Graph, ReplyFuture, Translator
-from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.admin import SelfHealing
 from volgraph.graph.healing import Conflict, HealItem, HealReport
 from volgraph.graph.host import IS_WINDOWS, fsdecode

@@ -15,8 +15,9 @@ from http import HTTPStatus
 from typing import TypeAlias
 from urllib.parse import urlsplit
 
+from attrs import frozen
+
 from volgraph.graph import Buffer, Seams
-from volgraph.graph._attrs import frozen
 from volgraph.graph.logs import get_logger
 from volgraph.graph.net.base import Connection, Listener
 from volgraph.graph.runtime.tasks import Tasks

@@ -26,9 +26,9 @@ from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from typing import Any
 
 import anyio
+from attrs import frozen
 
 from volgraph.graph import Graph, State, host
-from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Attached, find
 from volgraph.graph.graph import Origin, exported_volume
 from volgraph.graph.linking.secret_files import all_secrets, expiring_secrets, paths_of

@@ -15,9 +15,9 @@ import math
 from collections.abc import Awaitable, Callable
 
 import anyio
+from attrs import define, field
 
 from volgraph.graph import ROOT_LOC, Call, Flock, Graph, LockCommand, LockType, State, Translator, children_first
-from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Diagnosable, Healable, HealListener, SelfHealing, find_all, members_of, mirrors_in
 from volgraph.graph.features import features_of
 from volgraph.graph.healing import HealHistory, HealReport, HealRequest

@@ -14,9 +14,9 @@ from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Any
 
 import anyio
+from attrs import define, field
 
 from volgraph.graph import Graph
-from volgraph.graph._attrs import define, field
 from volgraph.graph.graph import exported_volume
 from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.status import Impact, Problem, SpecWords, one_line

@@ -8,9 +8,9 @@ from contextlib import contextmanager
 from typing import Any
 
 import attrs
+from attrs import frozen
 
 from volgraph.graph import Graph, State
-from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Attached, Listening, Remote, find_all, members_of
 from volgraph.graph.profile import FopStats, NodeProfile, Profile, Snapshot, slow_replicas
 from volgraph.graph.status.tree import Fields

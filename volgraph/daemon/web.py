@@ -18,9 +18,9 @@ from typing import Any, Generic, Protocol, TypeAlias, TypeVar
 
 import anyio
 import attrs
+from attrs import define, field
 
 from volgraph.graph import Graph, ReplyFuture, State
-from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import SelfHealing, find_all
 from volgraph.graph.healing import Backlog
 from volgraph.graph.logs import visible

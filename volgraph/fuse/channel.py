@@ -17,8 +17,9 @@ from collections.abc import Awaitable, Callable, Coroutine
 from sys import getrefcount
 from typing import Any, TypeAlias
 
+from attrs import define, field
+
 from volgraph.graph import Buffer, ReplyFuture
-from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ReplicasDiffer, errno_of, is_outcome_unknown
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.plugins.reply_checks import describe_fault

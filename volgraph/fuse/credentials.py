@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import attrs
+from attrs import define, field
 
 from volgraph.graph import (
     Call,
 )
-from volgraph.graph._attrs import define, field
 
 from .processes import groups_of, has_file_capabilities
 

@@ -9,6 +9,8 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import NamedTuple, TypeAlias
 
+from attrs import define
+
 from volgraph.graph import (
     NULL_GFID,
     ROOT_GFID,
@@ -19,7 +21,6 @@ from volgraph.graph import (
     Loc,
     fail,
 )
-from volgraph.graph._attrs import define
 
 from . import abi
 

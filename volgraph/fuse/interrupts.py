@@ -17,8 +17,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 
+from attrs import define, field
+
 from volgraph.graph import Buffer, ReplyFuture
-from volgraph.graph._attrs import define, field
 
 from ..vfs.front import WaitScope
 from . import abi

@@ -19,8 +19,9 @@ from collections.abc import Iterator, Set
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
 
+from attrs import frozen
+
 from volgraph.graph import Graph, host
-from volgraph.graph._attrs import frozen
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.runtime.mounts import unescaped
 from volgraph.graph.status import Remedy

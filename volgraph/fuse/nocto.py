@@ -14,8 +14,9 @@ from collections.abc import Awaitable, Callable
 from enum import Enum, auto
 from typing import ParamSpec, TypeAlias, TypeVar
 
+from attrs import define, field
+
 from volgraph.graph import Call, Fd, Gfid, Iatt, Translator, fail
-from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.logs import best_effort, get_logger
 

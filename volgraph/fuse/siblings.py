@@ -11,8 +11,9 @@ from collections import OrderedDict
 from itertools import islice
 from typing import TypeAlias
 
+from attrs import define, field
+
 from volgraph.graph import Call, Iatt, Translator
-from volgraph.graph._attrs import define, field
 from volgraph.graph.features import PATHS_MAX, PathQuery, features_of, resolve, within_path_limits
 from volgraph.graph.logs import best_effort, get_logger
 

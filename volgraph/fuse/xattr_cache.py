@@ -5,8 +5,9 @@ Most objects have none of them. Values are never cached: an xattr that exists is
 
 from __future__ import annotations
 
+from attrs import define, field
+
 from volgraph.graph import Gfid, Xdata
-from volgraph.graph._attrs import define, field
 from volgraph.translators.storage.permissions import ACCESS, DEFAULT
 
 from .inodes import KnownXattrs, Node, Nodes

@@ -14,9 +14,9 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 import anyio
+from attrs import define
 
 from volgraph.graph import Graph, State
-from volgraph.graph._attrs import define
 from volgraph.graph.admin import STATE_DIRECTORY, Handover, LocalDisk, find_all
 from volgraph.graph.host import IS_LINUX, process_key
 from volgraph.graph.logs import best_effort, get_logger

@@ -16,9 +16,9 @@ from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
 import attrs
+from attrs import define
 
 from volgraph.graph import Option, Translator, options_of
-from volgraph.graph._attrs import define
 from volgraph.graph.logs import get_logger
 from volgraph.graph.plugins.class_checks import is_plugin, plugin_classes, source_of
 

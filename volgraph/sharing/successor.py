@@ -18,8 +18,9 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from weakref import WeakSet
 
+from attrs import define, field
+
 from volgraph.graph import Graph
-from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import STATE_DIRECTORY
 from volgraph.graph.graph import exported_volume
 from volgraph.graph.host import IS_LINUX

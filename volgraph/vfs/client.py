@@ -16,9 +16,9 @@ from weakref import ref
 
 import anyio
 import anyio.lowlevel
+from attrs import define, field
 
 from volgraph.graph import Call, Fd, Gfid, Graph, ReadyReply, ReplyFuture, State, Translator, Xdata, host, started
-from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Attached, LocalDisk, find, find_all
 from volgraph.graph.attempt import Attempt, current_attempt
 from volgraph.graph.errors import ReplicasDiffer, with_errno

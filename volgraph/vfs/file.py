@@ -15,6 +15,7 @@ from weakref import ref
 
 import anyio
 import attrs
+from attrs import frozen
 
 from volgraph.graph import (
     SEEK_DATA,
@@ -32,7 +33,6 @@ from volgraph.graph import (
     fail,
     host,
 )
-from volgraph.graph._attrs import frozen
 from volgraph.graph.attempt import Attempt, current_attempt
 from volgraph.graph.features import features_of
 from volgraph.graph.logs import best_effort, get_logger

@@ -19,9 +19,9 @@ from typing import AnyStr, Generic, Self
 
 import anyio
 import anyio.lowlevel
+from attrs import define, field
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Gfid, Iatt, Loc, ObjectsChanged, ReplyFuture, Translator, fail, host
-from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.fops import FOPS
 from volgraph.graph.helpers import subscribe_changes, unsubscribe_changes, why_changes_are_missed

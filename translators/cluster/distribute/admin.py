@@ -9,8 +9,9 @@ from __future__ import annotations
 import errno
 import posixpath
 
+from attrs import field, frozen
+
 from volgraph.graph import Call, Entry, Gfid, Loc, Translator, children_first, host
-from volgraph.graph._attrs import field, frozen
 from volgraph.graph.admin import Healable
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.healing import HealItem, HealReport, HealRequest, NamedPath

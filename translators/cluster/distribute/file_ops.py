@@ -16,6 +16,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, TypeVar
 
 import attrs
+from attrs import define
 
 from volgraph.graph import (
     Acknowledged,
@@ -37,7 +38,6 @@ from volgraph.graph import (
     fail,
     host,
 )
-from volgraph.graph._attrs import define
 from volgraph.graph.helpers import write_in_full
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.translators.common.cluster import has_link_mode

@@ -15,8 +15,9 @@ import struct
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 
+from attrs import frozen
+
 from volgraph.graph import ROOT_LOC, Call, Iatt, Space, State, Translator, Xdata, fan_out
-from volgraph.graph._attrs import frozen
 from volgraph.graph.options import Share
 from volgraph.translators.common.cluster import has_link_mode
 

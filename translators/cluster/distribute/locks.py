@@ -11,6 +11,8 @@ from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from typing import NamedTuple
 
+from attrs import define, field, frozen
+
 from volgraph.graph import (
     Acknowledged,
     Call,
@@ -26,7 +28,6 @@ from volgraph.graph import (
     host,
     is_outcome_unknown,
 )
-from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.errors import ABSENT
 
 from .members import Children

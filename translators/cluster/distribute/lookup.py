@@ -12,6 +12,8 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import TypeVar
 
+from attrs import define
+
 from volgraph.graph import (
     NULL_GFID,
     Call,
@@ -27,7 +29,6 @@ from volgraph.graph import (
     fan_out,
     host,
 )
-from volgraph.graph._attrs import define
 from volgraph.graph.errors import ABSENT, with_errno
 from volgraph.graph.features import PathHint, lookup_components, lookup_path
 from volgraph.graph.logs import best_effort, get_logger, log_ignored

@@ -13,6 +13,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 import attrs
+from attrs import define
 
 from volgraph.graph import (
     ROOT_GFID,
@@ -29,7 +30,6 @@ from volgraph.graph import (
     fail,
     fan_out,
 )
-from volgraph.graph._attrs import define
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.tasks import Tasks

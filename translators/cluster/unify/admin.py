@@ -7,9 +7,9 @@ from collections.abc import Awaitable, Callable, Collection, Iterator
 from functools import partial
 
 import attrs
+from attrs import frozen
 
 from volgraph.graph import Call, Gfid, Loc, State, Translator, children_first
-from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import (
     Checkable,
     Diagnosable,

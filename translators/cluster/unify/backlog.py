@@ -21,6 +21,7 @@ from functools import lru_cache, partial
 from typing import TypeVar
 
 import attrs
+from attrs import define, field, frozen
 
 from volgraph.graph import (
     NULL_GFID,
@@ -40,7 +41,6 @@ from volgraph.graph import (
     fan_out,
     host,
 )
-from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.helpers import NO_FILES, entries_of
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.replies import DIRECTORY

@@ -13,6 +13,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
+from attrs import define, field
+
 from volgraph.graph import (
     NULL_GFID,
     ROOT_GFID,
@@ -27,7 +29,6 @@ from volgraph.graph import (
     Translator,
     fan_out,
 )
-from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED, UNUSABLE
 from volgraph.graph.helpers import entries_of
 from volgraph.graph.logs import best_effort, get_logger

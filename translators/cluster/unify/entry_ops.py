@@ -24,6 +24,8 @@ from collections.abc import Awaitable, Sequence
 from contextlib import suppress
 from functools import partial
 
+from attrs import define
+
 from volgraph.graph import (
     NULL_GFID,
     Call,
@@ -40,7 +42,6 @@ from volgraph.graph import (
     fail,
     fan_out,
 )
-from volgraph.graph._attrs import define
 from volgraph.graph.errors import outcome_unknown
 from volgraph.graph.features import InlineFile, check_rename_condition
 from volgraph.graph.logs import best_effort, get_logger

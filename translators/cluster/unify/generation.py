@@ -24,9 +24,9 @@ import struct
 from collections.abc import Mapping, Sequence
 
 import attrs
+from attrs import field, frozen
 
 from volgraph.graph import ROOT_LOC, Translator, Xdata, children_first
-from volgraph.graph._attrs import field, frozen
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.translators.common.cluster import synced
 

@@ -20,8 +20,9 @@ from collections.abc import AsyncIterator, Awaitable, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 
+from attrs import define
+
 from volgraph.graph import NULL_GFID, ROOT_LOC, Call, EntryLockCommand, Gfid, Loc, LockType, fail, host
-from volgraph.graph._attrs import define
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.types import NAME_BYTES_MAX
 from volgraph.graph.xdata import CHECK_ONLY_KEY, PRE_IMAGE_KEY

@@ -19,6 +19,8 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from functools import partial
 from typing import Any, TypeVar
 
+from attrs import define
+
 from volgraph.graph import (
     ROOT_GFID,
     ROOT_LOC,
@@ -33,7 +35,6 @@ from volgraph.graph import (
     Translator,
     is_outcome_unknown,
 )
-from volgraph.graph._attrs import define
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.runtime.tasks import discard
 

@@ -14,6 +14,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
+from attrs import define
+
 from volgraph.graph import (
     NULL_GFID,
     Call,
@@ -32,7 +34,6 @@ from volgraph.graph import (
     fail,
     fan_out,
 )
-from volgraph.graph._attrs import define
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.features import NO_OBJECT, PathQuery, resolve_cached
 from volgraph.graph.logs import best_effort, get_logger

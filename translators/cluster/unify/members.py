@@ -11,6 +11,8 @@ from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Any, Concatenate, ParamSpec, TypeAlias, TypeVar
 
+from attrs import define
+
 from volgraph.graph import (
     Call,
     Fd,
@@ -26,7 +28,7 @@ from volgraph.graph import (
     fail,
     fan_out,
 )
-from volgraph.graph._attrs import cached_property, define
+from volgraph.graph._caching import cached_property
 from volgraph.graph.admin import LocalDisk, find
 from volgraph.graph.graph import reached_only_through
 from volgraph.graph.logs import get_logger

@@ -24,6 +24,7 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 
 import attrs
+from attrs import define, frozen
 
 from volgraph.graph import (
     ROOT_GFID,
@@ -37,7 +38,6 @@ from volgraph.graph import (
     children_first,
     fan_out,
 )
-from volgraph.graph._attrs import define, frozen
 from volgraph.graph.helpers import NO_FILES, entries_of
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.replies import DIRECTORY

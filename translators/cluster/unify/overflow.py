@@ -12,9 +12,9 @@ from typing import TypeVar
 
 import anyio
 import anyio.lowlevel
+from attrs import define, field
 
 from volgraph.graph import ROOT_LOC, Fd, Gfid, Iatt, Loc, Translator, host
-from volgraph.graph._attrs import define, field
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.walk import Directory, TreeWalker
 

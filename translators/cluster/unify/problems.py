@@ -8,7 +8,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from enum import StrEnum
 
-from volgraph.graph._attrs import frozen
+from attrs import frozen
+
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, refusal
 
 

@@ -11,6 +11,8 @@ from collections.abc import Awaitable, Mapping, Sequence
 from stat import S_IFDIR
 from typing import Any
 
+from attrs import define
+
 from volgraph.graph import (
     NULL_GFID,
     Answers,
@@ -28,7 +30,6 @@ from volgraph.graph import (
     fan_out,
     wind,
 )
-from volgraph.graph._attrs import define
 from volgraph.graph.features import LISTING_BYTES
 from volgraph.graph.logs import get_logger, ignoring
 

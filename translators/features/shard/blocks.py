@@ -7,6 +7,8 @@ import os
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, TypeVar
 
+from attrs import define, field
+
 from volgraph.graph import (
     ROOT_GFID,
     Buffer,
@@ -19,7 +21,6 @@ from volgraph.graph import (
     Xdata,
     started,
 )
-from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.features import LISTING_BYTES, MESSAGE_BYTES
 from volgraph.graph.fops import stamp_of

@@ -11,8 +11,9 @@ import errno
 import os
 from contextlib import suppress
 
+from attrs import define, field
+
 from volgraph.graph import Call, Fd, Gfid, Loc
-from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.helpers import entries_of
 from volgraph.graph.logs import best_effort, get_logger

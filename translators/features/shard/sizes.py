@@ -7,8 +7,9 @@ import struct
 from collections.abc import Iterator
 from typing import Any
 
+from attrs import define, frozen
+
 from volgraph.graph import Call, Gfid, Loc, ReplyFuture, Translator, Xdata, fail
-from volgraph.graph._attrs import define, frozen
 
 BLOCK_SIZE_KEY = "trusted.glusterfs.shard.block-size"
 """Set when the file is created and never changed. A file without it is not sharded."""

@@ -7,8 +7,9 @@ import os
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 
+from attrs import define
+
 from volgraph.graph import Buffer, Call, Fd, Flock, Gfid, Loc, LockType, Translator, Written, fail, host
-from volgraph.graph._attrs import define
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.xdata import WITHDRAW_KEY
 from volgraph.translators.storage.fd_locks import FdLocks

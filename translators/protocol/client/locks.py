@@ -13,8 +13,9 @@ from functools import lru_cache
 from hashlib import blake2b
 from typing import Any, NamedTuple
 
+from attrs import define, field
+
 from volgraph.graph import Call, EntryLockCommand, Flock, Gfid, Loc, LockCommand, LockType, Translator, host
-from volgraph.graph._attrs import define, field
 from volgraph.graph.logs import get_logger
 from volgraph.graph.status import Remedy, one_line
 from volgraph.graph.xdata import WITHDRAW_KEY

@@ -6,8 +6,9 @@ import errno
 from collections.abc import Callable
 from heapq import heappop, heappush
 
+from attrs import define
+
 from volgraph.graph import Fd, Gfid, fail
-from volgraph.graph._attrs import define
 
 from ..wire.procedures import ANONYMOUS
 

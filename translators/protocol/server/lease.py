@@ -12,8 +12,9 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Protocol
 
+from attrs import define, field
+
 from volgraph.graph import Translator, children_first
-from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import find_all
 from volgraph.graph.runtime.seams import Clock
 from volgraph.graph.runtime.tasks import Tasks

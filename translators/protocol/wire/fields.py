@@ -17,6 +17,8 @@ from struct import error as StructError
 from typing import Any, Final
 from zlib import crc32
 
+from attrs import frozen
+
 from volgraph.graph import (
     NULL_GFID,
     Entry,
@@ -30,7 +32,6 @@ from volgraph.graph import (
     fail,
     host,
 )
-from volgraph.graph._attrs import frozen
 
 from . import codecs
 from . import codecs as iatts

@@ -13,6 +13,7 @@ from struct import Struct
 from typing import Any, Final
 
 import attrs
+from attrs import frozen
 
 from volgraph.graph import (
     NULL_GFID,
@@ -44,7 +45,7 @@ from volgraph.graph import (
     Xdata,
     fail,
 )
-from volgraph.graph._attrs import cached_property, frozen
+from volgraph.graph._caching import cached_property
 from volgraph.graph.host import errno_from_linux, errno_to_linux
 
 from .fields import KINDS, LISTING, LISTING_PLUS, Layout, Scope, function

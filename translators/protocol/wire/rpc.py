@@ -7,8 +7,9 @@ from functools import lru_cache
 from struct import Struct
 from typing import NamedTuple
 
+from attrs import define
+
 from volgraph.graph import Call, ProtocolError
-from volgraph.graph._attrs import define
 
 from .xdr import WORD, Reader, mark, opaque
 

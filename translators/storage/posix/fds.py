@@ -8,8 +8,9 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+from attrs import define
+
 from volgraph.graph import Gfid, host
-from volgraph.graph._attrs import define
 
 # --- listing snapshots ------------------------------------------------------------------------------------------------
 # A compact snapshot of a directory's entries is kept for the duration of one listing.

@@ -16,7 +16,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from volgraph.graph._attrs import define, field
+from attrs import define, field
+
 from volgraph.graph.host import IS_WINDOWS
 from volgraph.graph.runtime.local_files import privacy_warning, sync_directory, sync_file
 from volgraph.graph.status import Remedy, refusal

@@ -12,8 +12,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import PurePosixPath
 
 import attrs
+from attrs import define, field
 
-from volgraph.graph._attrs import define, field
 from volgraph.graph.status import Remedy, refusal
 from volgraph.opening import PORT, graph_of
 from volgraph.text import quoted

@@ -16,8 +16,8 @@ from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING
 
 import attrs
+from attrs import define
 
-from volgraph.graph._attrs import define
 from volgraph.graph.runtime.local_files import sync_directory
 from volgraph.graph.status import Remedy, refusal
 from volgraph.graph.status.text import counted, sh_quoted

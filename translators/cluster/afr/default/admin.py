@@ -6,9 +6,9 @@ import errno
 from collections.abc import Collection, Sequence
 
 import anyio
+from attrs import define, field
 
 from volgraph.graph import ROOT_LOC, Call, Gfid, Iatt, Loc, Translator
-from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Remaining
 from volgraph.graph.healing import HealItem, HealReport, HealRequest
 from volgraph.graph.logs import best_effort, get_logger

@@ -10,9 +10,9 @@ import errno
 from collections.abc import Collection, Mapping, Sequence
 
 import anyio.lowlevel
+from attrs import define, field
 
 from volgraph.graph import ROOT_GFID, Call, Gfid, Iatt, Loc, Translator, fail
-from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Remote, find
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.logs import get_logger

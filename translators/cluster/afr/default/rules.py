@@ -6,8 +6,9 @@ import errno
 from collections.abc import Collection, Mapping, Set
 from typing import Any
 
+from attrs import frozen
+
 from volgraph.graph import Gfid, Iatt, Made, Outcome, Renamed, Written, fail, is_outcome_unknown
-from volgraph.graph._attrs import frozen
 from volgraph.graph.xdata import UNCHANGED
 from volgraph.translators.common.missed_changes import CLOCKS_DIFFER_NS, PreImage
 

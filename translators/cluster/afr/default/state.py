@@ -7,8 +7,9 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Protocol, TypeGuard
 
+from attrs import define, field
+
 from volgraph.graph import Gfid, Iatt, Translator
-from volgraph.graph._attrs import define, field
 from volgraph.graph.runtime.seams import Clock
 
 from ..mirror.assembly import Assembly

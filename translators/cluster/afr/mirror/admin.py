@@ -6,8 +6,9 @@ import errno
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 
+from attrs import define
+
 from volgraph.graph import Gfid, Iatt, Loc, Translator, children_first, host
-from volgraph.graph._attrs import define
 from volgraph.graph.admin import (
     Checkable,
     EagerLocking,

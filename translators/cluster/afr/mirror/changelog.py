@@ -44,9 +44,9 @@ from operator import sub
 from typing import Any
 
 import attrs
+from attrs import define, frozen
 
 from volgraph.graph import Answers, Call, Fd, Gfid, Iatt, Loc, Translator, XattropKind, Xattrs, Xdata, fail
-from volgraph.graph._attrs import define, frozen
 from volgraph.graph.xdata import (
     BASELINE_KEY,
     LOST_KEY,

@@ -6,9 +6,9 @@ from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
 import attrs
+from attrs import define
 
 from volgraph.graph import Answers, Call, EntryLockCommand, Fd, Flock, Loc, LockCommand, LockType, Translator
-from volgraph.graph._attrs import define
 from volgraph.graph.xdata import WITHDRAW_KEY
 
 METADATA_RANGE_START = 2**63 - 2

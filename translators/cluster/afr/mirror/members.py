@@ -14,7 +14,8 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from enum import Enum, StrEnum, auto
 from typing import NamedTuple
 
-from volgraph.graph._attrs import define, field, frozen
+from attrs import define, field, frozen
+
 from volgraph.graph.logs import get_logger
 
 from .superblock import Identity, ResyncMarker, Superblock

@@ -7,8 +7,9 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, S
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
+from attrs import define, frozen
+
 from volgraph.graph import Iatt, Outcome, Xdata, fail, is_outcome_unknown, outcome_unknown
-from volgraph.graph._attrs import define, frozen
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.xdata import DRIFT_KEY
 

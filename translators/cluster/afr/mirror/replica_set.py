@@ -10,6 +10,7 @@ from enum import IntEnum
 from typing import Any, Protocol
 
 import attrs
+from attrs import define, field
 
 from volgraph.graph import (
     NOW_NS,
@@ -24,7 +25,7 @@ from volgraph.graph import (
     Translator,
     children_first,
 )
-from volgraph.graph._attrs import cached_property, define, field
+from volgraph.graph._caching import cached_property
 from volgraph.graph.admin import Checkable, find_all
 from volgraph.graph.features import features_of
 from volgraph.graph.graph import own_nodes, reached_only_through

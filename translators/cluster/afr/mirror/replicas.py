@@ -17,9 +17,9 @@ from itertools import product
 from typing import NamedTuple, Protocol, TypeAlias, TypeVar
 
 import attrs
+from attrs import define, field
 
 from volgraph.graph import Call, Gfid, Iatt, Inodes, Outcome, Translator, Xdata, copies_below, fail
-from volgraph.graph._attrs import define, field
 from volgraph.graph.healing import HealReport
 from volgraph.graph.helpers import clocks_below
 from volgraph.graph.logs import get_logger

@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import NoReturn
 
 import anyio
+from attrs import define, field
 
 from volgraph.graph import (
     ROOT_GFID,
@@ -27,7 +28,6 @@ from volgraph.graph import (
     Translator,
     fail,
 )
-from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.features import LISTING_BYTES
 from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored

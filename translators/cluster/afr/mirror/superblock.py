@@ -18,8 +18,9 @@ from collections.abc import Callable, Collection, Container, Iterable, Mapping, 
 from enum import IntEnum
 from typing import Any, TypeAlias, TypeVar
 
+from attrs import field, frozen
+
 from volgraph.graph import ROOT_LOC, Call, Gfid, Translator, XattropKind, Xdata, host
-from volgraph.graph._attrs import field, frozen
 from volgraph.translators.common.cluster import Label, synced
 from volgraph.translators.common.incarnation import INCARNATION_BYTES
 from volgraph.translators.storage.changelog import AFR_PREFIX, GENERATION_SUFFIX, ID_SUFFIX

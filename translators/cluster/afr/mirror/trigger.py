@@ -10,8 +10,9 @@ from __future__ import annotations
 import errno
 import math
 
+from attrs import define, field
+
 from volgraph.graph import ROOT_LOC, Call, Gfid, Loc, State, Translator, children_first
-from volgraph.graph._attrs import define, field
 from volgraph.graph.healing import HealReport
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.translators.common.gfid_set import GfidSet, in_steps, selected

@@ -18,8 +18,9 @@ import errno
 from collections import OrderedDict
 from collections.abc import Callable, Collection
 
+from attrs import define
+
 from volgraph.graph import Gfid
-from volgraph.graph._attrs import define
 from volgraph.graph.attempt import forbid_repeat
 from volgraph.translators.common.data_loss import FILES_MAX, unpack_verifiers
 

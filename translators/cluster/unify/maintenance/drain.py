@@ -14,6 +14,7 @@ from functools import partial
 from typing import NamedTuple
 
 import anyio
+from attrs import define, field
 
 from volgraph.graph import (
     FOPS,
@@ -30,7 +31,6 @@ from volgraph.graph import (
     fan_out,
     host,
 )
-from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import LocalDisk, MigrationProgress, MigrationReport, Unmoved, find
 from volgraph.graph.errors import errno_of
 from volgraph.graph.helpers import entries_of

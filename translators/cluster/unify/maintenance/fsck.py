@@ -17,6 +17,8 @@ from functools import partial
 from time import localtime, strftime
 from typing import NamedTuple
 
+from attrs import define, field
+
 from volgraph.graph import (
     NULL_GFID,
     ROOT_GFID,
@@ -32,7 +34,6 @@ from volgraph.graph import (
     fan_out,
     host,
 )
-from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Finding
 from volgraph.graph.errors import DAMAGED, ReplicasDiffer
 from volgraph.graph.helpers import entries_of

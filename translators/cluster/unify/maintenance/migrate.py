@@ -21,6 +21,7 @@ from enum import StrEnum
 from functools import partial
 
 import anyio
+from attrs import define, frozen
 
 from volgraph.graph import (
     ROOT_LOC,
@@ -35,7 +36,6 @@ from volgraph.graph import (
     Translator,
     fail,
 )
-from volgraph.graph._attrs import define, frozen
 from volgraph.graph.helpers import attributes_to_copy, copy_attributes, entries_of, read_in_full
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.sparse import PIECE_BYTES, ZERO_PAGE, copy_sparse, for_each_piece, next_data, write_sparse

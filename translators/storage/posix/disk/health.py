@@ -14,9 +14,9 @@ from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
 
 import anyio
+from attrs import define, field
 
 from volgraph.graph import ReadyReply, ReplyFuture, fail
-from volgraph.graph._attrs import define, field
 from volgraph.graph.runtime.running import settle_with
 from volgraph.graph.runtime.seams import Blocking, Clock
 from volgraph.graph.runtime.syscalls import Disk

@@ -14,8 +14,9 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import cache, lru_cache, partial
 from typing import TypeAlias
 
+from attrs import define, field
+
 from volgraph.graph import ROOT_GFID, Call, Gfid, XattropKind
-from volgraph.graph._attrs import define, field
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators.common.descriptors import SHORTAGE
 from volgraph.translators.common.parking import RECORD_KEY

@@ -12,8 +12,9 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import ClassVar
 
+from attrs import define, field
+
 from volgraph.graph import ROOT_GFID, Gfid, fail
-from volgraph.graph._attrs import define, field
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators.storage.base import PADDING_KEY, RESERVED_IN_ROOT, is_internal_xattr, is_visible_xattr

@@ -9,8 +9,9 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import TypeAlias
 
+from attrs import define
+
 from volgraph.graph import ROOT_GFID, Gfid, Iatt, fail, host
-from volgraph.graph._attrs import define
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators.storage.base import RESERVED_IN_ROOT
 

@@ -30,8 +30,9 @@ from contextlib import contextmanager, suppress
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any
 
+from attrs import define, field
+
 from volgraph.graph import NULL_GFID, Gfid, fail
-from volgraph.graph._attrs import define, field
 from volgraph.graph.logs import best_effort, get_logger, ignoring
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators.common.baseline import Baseline

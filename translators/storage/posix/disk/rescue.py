@@ -21,8 +21,9 @@ from contextlib import contextmanager, suppress
 from itertools import islice, takewhile
 from typing import NamedTuple, Protocol
 
+from attrs import define, field
+
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Gfid, fail
-from volgraph.graph._attrs import define, field
 from volgraph.graph.logs import best_effort, get_logger
 
 from .handles import sync_directory

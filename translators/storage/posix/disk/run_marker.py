@@ -10,7 +10,8 @@ from __future__ import annotations
 import os
 import re
 
-from volgraph.graph._attrs import define
+from attrs import define
+
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.runtime.markers import Markers
 from volgraph.graph.runtime.syscalls import Disk

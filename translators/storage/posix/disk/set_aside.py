@@ -12,8 +12,9 @@ import time
 from contextlib import ExitStack, suppress
 from typing import Protocol
 
+from attrs import define, field
+
 from volgraph.graph import NULL_GFID, Gfid, fail
-from volgraph.graph._attrs import define, field
 from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.runtime.syscalls import Disk
 

@@ -22,8 +22,9 @@ from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any, ClassVar
 
+from attrs import define, field
+
 from volgraph.graph import ROOT_GFID, Gfid, fail
-from volgraph.graph._attrs import define, field
 from volgraph.graph.status import Remedy, refusal
 from volgraph.translators.common.parking import PARKING_GFID
 from volgraph.translators.storage.base import is_visible_xattr

@@ -13,8 +13,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TypeVar
 
+from attrs import define, field
+
 from volgraph.graph import Call, fail
-from volgraph.graph._attrs import define, field
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.options import OptionType, Share, percent, share
 from volgraph.graph.runtime.seams import Clock

@@ -9,6 +9,8 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import TypeVar
 
+from attrs import define
+
 from volgraph.graph import (
     NOW_NS,
     NULL_GFID,
@@ -28,7 +30,6 @@ from volgraph.graph import (
     Target,
     fail,
 )
-from volgraph.graph._attrs import define
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.runtime.syscalls import KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE, Disk
 from volgraph.graph.xdata import BASELINE_KEY

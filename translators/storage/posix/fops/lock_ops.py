@@ -10,6 +10,8 @@ from collections.abc import Awaitable, Callable
 from threading import get_ident
 from typing import Any, TypeVar
 
+from attrs import define, field
+
 from volgraph.graph import (
     Acknowledged,
     Call,
@@ -24,7 +26,6 @@ from volgraph.graph import (
     ReadyReply,
     ReplyFuture,
 )
-from volgraph.graph._attrs import define, field
 from volgraph.graph.runtime.running import CHANGING_FOPS, settle_with
 from volgraph.translators.storage.base import strict_request
 

@@ -8,8 +8,9 @@ import stat as mode_bits
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 
+from attrs import define
+
 from volgraph.graph import NULL_GFID, ROOT_GFID, Acknowledged, Call, Entries, Entry, Fd, Gfid, Loc, ReadyReply, fail
-from volgraph.graph._attrs import define
 from volgraph.graph.errors import DAMAGED, UNUSABLE
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.xdata import STRICT_KEY

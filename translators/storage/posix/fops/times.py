@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, TypeVar
 
 import attrs
+from attrs import define, field, frozen
 
 from volgraph.graph import (
     NULL_GFID,
@@ -29,7 +30,6 @@ from volgraph.graph import (
     ReadyReply,
     Renamed,
 )
-from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.fops import MAKERS, OF_OBJECT, OF_PARENTS, PARENT_SHIFT, Stamp
 from volgraph.graph.logs import get_logger, ignoring

@@ -27,6 +27,7 @@ from itertools import islice
 from typing import Any
 
 import attrs
+from attrs import define, field, frozen
 
 from volgraph.graph import (
     ROOT_GFID,
@@ -44,7 +45,6 @@ from volgraph.graph import (
     Translator,
     wind,
 )
-from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.admin import find_all
 from volgraph.graph.features import InlineFile, features_of
 from volgraph.graph.fops import Stamp, stamped

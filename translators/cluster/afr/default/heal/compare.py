@@ -11,8 +11,9 @@ import hashlib
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
+from attrs import frozen
+
 from volgraph.graph import SEEK_DATA, SEEK_HOLE, Call, Fd, Gfid, Iatt, Loc, Translator, Xdata, children_first, fan_out
-from volgraph.graph._attrs import frozen
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.runtime.tasks import checkpoint

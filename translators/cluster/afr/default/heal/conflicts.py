@@ -14,9 +14,9 @@ from itertools import combinations
 
 import anyio.lowlevel
 import attrs
+from attrs import define, field
 
 from volgraph.graph import ROOT_GFID, Gfid, Iatt, Loc, LookedUp
-from volgraph.graph._attrs import define, field
 from volgraph.graph.healing import Backlog, Conflict, HealItem, HealReport, NamedPath
 from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.walk import Tolerated, entries_below

@@ -19,6 +19,8 @@ from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mappi
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any, ParamSpec, TypeVar
 
+from attrs import define, field
+
 from volgraph.graph import (
     Call,
     Fd,
@@ -36,7 +38,6 @@ from volgraph.graph import (
     fan_out,
     host,
 )
-from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ABSENT, DAMAGED
 from volgraph.graph.fops import stamped
 from volgraph.graph.healing import Conflict, NameChange

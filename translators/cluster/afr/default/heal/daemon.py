@@ -11,6 +11,7 @@ from contextlib import nullcontext
 from functools import partial
 
 import attrs
+from attrs import define, field
 
 from volgraph.graph import (
     ROOT_GFID,
@@ -18,7 +19,6 @@ from volgraph.graph import (
     State,
     Translator,
 )
-from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.healing import HealItem, HealReport, NamedPath
 from volgraph.graph.logs import get_logger

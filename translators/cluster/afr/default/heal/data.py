@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any, ParamSpec, TypeVar
 
 import anyio
+from attrs import define, field
 
 from volgraph.graph import (
     Buffer,
@@ -31,7 +32,6 @@ from volgraph.graph import (
     fail,
     read_in_full,
 )
-from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.helpers import CAPABILITY
 from volgraph.graph.logs import get_logger, log_ignored

@@ -14,9 +14,9 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 import attrs
+from attrs import define, field
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Entry, Gfid, Iatt, Loc, ObjectsChanged, Translator, host
-from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ABSENT, DAMAGED, UNUSABLE
 from volgraph.graph.healing import Conflict
 from volgraph.graph.helpers import NO_FILES

@@ -13,9 +13,9 @@ from collections.abc import Collection, Sequence
 from typing import Any
 
 import attrs
+from attrs import define, field, frozen
 
 from volgraph.graph import Gfid, Iatt, Loc
-from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.fops import Stamp, stamped
 from volgraph.graph.healing import NameChange
 from volgraph.graph.helpers import attributes_to_copy

@@ -16,8 +16,9 @@ import errno
 import posixpath
 from collections.abc import Sequence
 
+from attrs import frozen
+
 from volgraph.graph import ROOT_LOC, Call, Gfid, Iatt, Loc, LookedUp, Translator, children_first, host
-from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Checkable, Finding, find_all
 from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.status import SPEC, Remedy, one_line, refusal, remedies_of

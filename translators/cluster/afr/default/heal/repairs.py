@@ -12,13 +12,14 @@ from functools import partial
 from itertools import product
 from typing import TypeVar
 
+from attrs import define, field
+
 from volgraph.graph import (
     ROOT_GFID,
     Gfid,
     Loc,
     fail,
 )
-from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ABSENT, ReplicasDiffer
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.translators.cluster.afr.mirror.changelog import Kind

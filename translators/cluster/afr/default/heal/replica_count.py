@@ -19,8 +19,9 @@ import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 
+from attrs import define
+
 from volgraph.graph import ROOT_GFID, Fd, Gfid, Loc, Translator
-from volgraph.graph._attrs import define
 from volgraph.graph.healing import HealItem, HealReport, NamedPath
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.translators.cluster.afr.mirror.changelog import Changelog, Kind, Update

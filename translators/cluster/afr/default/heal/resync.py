@@ -18,6 +18,8 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import combinations
 from typing import Any
 
+from attrs import define, field
+
 from volgraph.graph import (
     ROOT_GFID,
     ROOT_LOC,
@@ -29,7 +31,6 @@ from volgraph.graph import (
     Translator,
     fail,
 )
-from volgraph.graph._attrs import define, field
 from volgraph.graph.graph import own_nodes
 from volgraph.graph.logs import get_logger
 from volgraph.graph.xdata import ENCODED_KEY, SUSPECT_KEY

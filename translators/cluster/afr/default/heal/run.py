@@ -9,9 +9,9 @@ from enum import Enum
 from typing import Any
 
 import attrs
+from attrs import define, field, frozen
 
 from volgraph.graph import ROOT_GFID, Gfid, Loc, ReplyFuture
-from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.healing import HealItem, HealReport, NamedPath
 from volgraph.translators.cluster.afr.mirror.changelog import Kind
 from volgraph.translators.cluster.afr.mirror.heal.service import OnHealed, ignore

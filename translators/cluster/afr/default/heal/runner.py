@@ -11,12 +11,12 @@ from functools import cache
 import anyio
 import anyio.lowlevel
 import attrs
+from attrs import define, field
 
 from volgraph.graph import (
     Gfid,
     host,
 )
-from volgraph.graph._attrs import define, field
 from volgraph.graph.healing import HealCode, HealItem, NameChange
 from volgraph.graph.logs import get_logger
 from volgraph.translators.cluster.afr.mirror.heal.service import Faults

@@ -16,9 +16,9 @@ from itertools import islice
 from typing import Any
 
 import anyio
+from attrs import define, field
 
 from volgraph.graph import ROOT_GFID, Answers, Call, Fd, Gfid, Iatt, Loc, LookedUp, Translator
-from volgraph.graph._attrs import define, field
 from volgraph.graph.features import LISTING_BYTES
 from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.runtime.concurrency import CONCURRENCY, Window, open_window, run_concurrently

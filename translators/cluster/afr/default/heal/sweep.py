@@ -13,11 +13,11 @@ from typing import Protocol
 import anyio
 import anyio.lowlevel
 import attrs
+from attrs import define, field
 
 from volgraph.graph import (
     Gfid,
 )
-from volgraph.graph._attrs import define, field
 from volgraph.graph.healing import HealItem, HealReport
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.translators.cluster.afr.mirror.heal.history import ScrubCursor

@@ -13,6 +13,7 @@ from functools import partial
 from typing import TypeVar
 
 import attrs
+from attrs import frozen
 
 from volgraph.graph import (
     NULL_GFID,
@@ -28,7 +29,6 @@ from volgraph.graph import (
     Xdata,
     fail,
 )
-from volgraph.graph._attrs import frozen
 from volgraph.graph.errors import ABSENT, DAMAGED, UNUSABLE, ReplicasDiffer
 from volgraph.graph.features import PathHint, lookup_components
 from volgraph.graph.logs import get_logger, ignoring, log_ignored

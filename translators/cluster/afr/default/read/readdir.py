@@ -14,6 +14,7 @@ from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Sequence
 
 import attrs
+from attrs import define, field
 
 from volgraph.graph import (
     NULL_GFID,
@@ -30,7 +31,6 @@ from volgraph.graph import (
     Translator,
     wind,
 )
-from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.features import LISTING_BYTES
 from volgraph.graph.logs import get_logger, log_ignored

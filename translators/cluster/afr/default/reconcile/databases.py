@@ -11,8 +11,9 @@ from __future__ import annotations
 import errno
 from collections.abc import Collection, Iterable, Mapping
 
+from attrs import frozen
+
 from volgraph.graph import NULL_GFID, Gfid, Iatt, Loc
-from volgraph.graph._attrs import frozen
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.healing import Conflict, Version
 from volgraph.graph.logs import get_logger, log_ignored

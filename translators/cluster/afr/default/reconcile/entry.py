@@ -22,8 +22,9 @@ from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from enum import Enum, auto
 from typing import Any, Generic, TypeAlias, TypeVar
 
+from attrs import define, field, frozen
+
 from volgraph.graph import NULL_GFID, ROOT_GFID, Gfid, Iatt, Loc
-from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.xdata import MOVED_BY_FSCK
 from volgraph.translators.cluster.afr.mirror.changelog import NO_REPLICAS, Journal, Kind
 from volgraph.translators.cluster.afr.mirror.listing import PARKED_PREFIX, parked_name

@@ -7,8 +7,9 @@ import math
 from collections.abc import Collection, Mapping
 from typing import Any, TypeVar
 
+from attrs import define, field
+
 from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, Translator, fail
-from volgraph.graph._attrs import define, field
 from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.xdata import MOVED_BY_FSCK, MOVED_OUT_OF_BAND_KEY

@@ -11,6 +11,8 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Generic, TypeVar
 
+from attrs import define, field
+
 from volgraph.graph import (
     Answers,
     Call,
@@ -26,7 +28,6 @@ from volgraph.graph import (
     outcome_unknown,
     wind,
 )
-from volgraph.graph._attrs import define, field
 from volgraph.graph.attempt import forbid_repeat
 from volgraph.graph.xdata import PRE_IMAGE_KEY
 from volgraph.translators.cluster.afr.mirror.changelog import CONTENTS, Kind, Update

@@ -20,6 +20,7 @@ from functools import partial
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 
 import attrs
+from attrs import define, field
 
 from volgraph.graph import (
     NULL_GFID,
@@ -39,7 +40,6 @@ from volgraph.graph import (
     is_outcome_unknown,
     outcome_unknown,
 )
-from volgraph.graph._attrs import define, field
 from volgraph.graph.attempt import forbid_repeat
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.fanout import answers_of, wind_fast

@@ -20,8 +20,10 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Protocol
 
+from attrs import define, field
+
 from volgraph.graph import Answers, Call, Fd, Gfid, Loc, ReplyFuture, fail
-from volgraph.graph._attrs import cached_property, define, field
+from volgraph.graph._caching import cached_property
 from volgraph.graph.attempt import forbid_repeat
 from volgraph.translators.cluster.afr.mirror.changelog import Counters, one_change
 from volgraph.translators.cluster.afr.mirror.lock_types import InodeLock

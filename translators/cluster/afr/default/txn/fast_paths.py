@@ -11,8 +11,9 @@ import errno
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
+from attrs import define, field
+
 from volgraph.graph import Answers, Fd, Gfid, Loc, Outcome, XattropKind
-from volgraph.graph._attrs import define, field
 from volgraph.graph.fanout import Chain, answers_of, wind_fast
 from volgraph.graph.features import features_of, send_compound
 from volgraph.translators.cluster.afr.default.txn.transaction import Transaction

@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any, ParamSpec, TypeVar
 
 import attrs
+from attrs import define
 
 from volgraph.graph import (
     Buffer,
@@ -33,7 +34,6 @@ from volgraph.graph import (
     fail,
     fan_out,
 )
-from volgraph.graph._attrs import define
 from volgraph.graph.attempt import forbid_repeat
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.logs import best_effort, get_logger

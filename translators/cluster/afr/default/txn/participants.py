@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from volgraph.graph._attrs import define
+from attrs import define
+
 from volgraph.translators.cluster.afr.mirror.changelog import NO_REPLICAS, Changelog, Counters, Kind
 from volgraph.translators.cluster.afr.mirror.replicas import SuspectReplicas
 

@@ -17,8 +17,9 @@ from collections.abc import Awaitable, Callable, Collection, Generator, Sequence
 from functools import partial
 from typing import Any, TypeAlias, TypeVar
 
+from attrs import define
+
 from volgraph.graph import Answers, Outcome, ReplyFuture, Translator
-from volgraph.graph._attrs import define
 from volgraph.graph.runtime.tasks import Tasks
 
 R = TypeVar("R")

@@ -35,6 +35,8 @@ from enum import Enum, auto
 from functools import partial
 from typing import Any
 
+from attrs import define, field
+
 from volgraph.graph import (
     ROOT_LOC,
     Answers,
@@ -50,7 +52,6 @@ from volgraph.graph import (
     host,
     outcome_unknown,
 )
-from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ABSENT, ReplicasDiffer
 from volgraph.graph.xdata import BYPASS_KEY, CHECK_ONLY_KEY, MISSED_KEY
 from volgraph.translators.cluster.afr.mirror.changelog import (

@@ -11,9 +11,9 @@ from collections.abc import Mapping
 from itertools import combinations
 
 import attrs
+from attrs import frozen
 
 from volgraph.graph import ROOT_GFID, Call, Iatt, NewAttributes, Xdata
-from volgraph.graph._attrs import frozen
 from volgraph.graph.helpers import attributes_to_copy
 from volgraph.graph.xdata import HOST_OWNED_KEY, HostOwned
 

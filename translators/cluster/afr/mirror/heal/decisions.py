@@ -15,9 +15,9 @@ from collections.abc import Collection, Iterable, Mapping
 from enum import Enum
 
 import anyio
+from attrs import define, field, frozen
 
 from volgraph.graph import ROOT_GFID, Gfid, Loc, ReplyFuture, Translator, host
-from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.runtime.tasks import checkpoint

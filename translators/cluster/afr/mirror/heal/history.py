@@ -10,9 +10,9 @@ from collections.abc import Collection, Iterator, Mapping
 from itertools import chain
 
 import attrs
+from attrs import define, field
 
 from volgraph.graph import Call, Gfid, children_first
-from volgraph.graph._attrs import define, field
 from volgraph.graph.logs import best_effort, get_logger, ignoring
 from volgraph.translators.common.gfid_set import GfidSet
 

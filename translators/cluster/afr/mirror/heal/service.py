@@ -13,6 +13,7 @@ from typing import Generic, Protocol, TypeAlias, TypeVar
 
 import anyio
 import anyio.lowlevel
+from attrs import define, field
 
 from volgraph.graph import (
     NULL_GFID,
@@ -24,7 +25,6 @@ from volgraph.graph import (
     children_first,
     healing,
 )
-from volgraph.graph._attrs import define, field
 from volgraph.graph.healing import HealItem, HealReport
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.translators.common.gfid_set import GfidSet

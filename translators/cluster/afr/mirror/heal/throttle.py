@@ -8,8 +8,9 @@ from __future__ import annotations
 import math
 from collections.abc import Sized
 
+from attrs import define, field
+
 from volgraph.graph import Gfid
-from volgraph.graph._attrs import define, field
 from volgraph.graph.runtime.seams import Clock
 from volgraph.graph.runtime.tasks import checkpoint
 

@@ -17,8 +17,10 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
 
+from attrs import define, field
+
 from volgraph.graph import ROOT_LOC, Answers, Call, Flock, LockType, ReplyFuture, State, Translator, children_first
-from volgraph.graph._attrs import cached_property, define, field
+from volgraph.graph._caching import cached_property
 
 from ..lock_types import InodeLock
 from ..replica_set import ReplicaSet

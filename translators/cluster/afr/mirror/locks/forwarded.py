@@ -12,6 +12,8 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
+from attrs import define, field
+
 from volgraph.graph import (
     Acknowledged,
     Answers,
@@ -25,7 +27,6 @@ from volgraph.graph import (
     ReplyFuture,
     fail,
 )
-from volgraph.graph._attrs import define, field
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.xdata import WITHDRAW_KEY
 

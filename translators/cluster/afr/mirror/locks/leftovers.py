@@ -13,8 +13,9 @@ from __future__ import annotations
 import math
 from collections.abc import Collection
 
+from attrs import define, field
+
 from volgraph.graph import Call, Flock, LockCommand, LockType, Translator, wind
-from volgraph.graph._attrs import define, field
 
 from ..lock_types import FcntlLock
 from ..replica_set import ReplicaSet

@@ -16,6 +16,8 @@ import stat
 from collections.abc import Awaitable, Collection, Mapping
 from typing import Any, ParamSpec, Protocol, TypeAlias, TypeVar
 
+from attrs import define
+
 from volgraph.graph import (
     Answers,
     Call,
@@ -33,7 +35,6 @@ from volgraph.graph import (
     host,
     wind,
 )
-from volgraph.graph._attrs import define
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.translators.common.descriptors import SHORTAGE
 

@@ -10,9 +10,9 @@ import errno
 from collections.abc import Awaitable, Callable, Iterable
 
 import attrs
+from attrs import frozen
 
 from volgraph.graph import ROOT_LOC
-from volgraph.graph._attrs import frozen
 from volgraph.graph.healing import HealReport
 from volgraph.graph.logs import get_logger
 from volgraph.graph.status import SPEC, Code, Problem, Remedy, refusal

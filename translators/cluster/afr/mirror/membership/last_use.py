@@ -6,8 +6,9 @@ import errno
 from collections.abc import Collection
 from contextlib import aclosing
 
+from attrs import frozen
+
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Gfid, Iatt, Loc
-from volgraph.graph._attrs import frozen
 from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.xdata import HANDLE_TIME_KEY
 from volgraph.translators.common.cluster import REFUSALS

@@ -13,8 +13,9 @@ from collections.abc import Collection, Mapping, Sequence
 from itertools import combinations
 from typing import NamedTuple, TypeAlias
 
+from attrs import frozen
+
 from volgraph.graph import Xdata
-from volgraph.graph._attrs import frozen
 from volgraph.translators.storage.changelog import AFR_PREFIX
 from volgraph.translators.storage.strict_mode import ModeMarker
 

@@ -21,8 +21,9 @@ import errno
 from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager
 
+from attrs import frozen
+
 from volgraph.graph import ROOT_LOC, State, children_first, fail
-from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Remote, find_all
 from volgraph.graph.logs import best_effort, get_logger, ignoring
 from volgraph.graph.xdata import END_INCARNATION_KEY, SUSPECT_KEY
