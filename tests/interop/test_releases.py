@@ -37,7 +37,7 @@ from volgraph.command import _parser
 from volgraph.graph import ROOT_GFID, Call, Loc, Types, options_of
 from volgraph.translators.cluster.afr import recommended_options
 
-FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH = COMMITS
+FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH = COMMITS
 SINCE_SECOND, SINCE_THIRD, SINCE_FOURTH = (tuple(COMMITS)[start:] for start in (1, 2, 3))
 
 

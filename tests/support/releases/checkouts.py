@@ -27,6 +27,7 @@ COMMITS = {
     "0.3.0": "25981a08",
     "0.4.0": "4c2e91d4",
     "0.5.0": "5f782972",
+    "0.6.0": "154da2b3",
 }
 """By version. The third release also reports 0.2.0, so a local version label distinguishes it here."""
 SCRIPTS = Path(__file__).parent
