@@ -21,7 +21,7 @@ from .linking.redaction import record_parameters, secret_options
 from .linking.registry import ALIASES, DATA_LAYOUT_TYPES, KNOWN_TO_GLUSTERFS, USE_GLUSTERFS, Types
 from .runtime.seams import Seams
 from .status import one_line
-from .translator import EVERYTHING, Capability, Translator, is_exclusive
+from .translator import EVERYTHING, Capability, Translator
 
 # --- validation -------------------------------------------------------------------------------------------------------
 
@@ -73,7 +73,7 @@ def shared_volumes(nodes: Sequence[Translator]) -> Iterator[SharedVolume]:
     """
     owners: dict[Translator, Translator] = {}  # the nearest exclusive node above each node
     for parent in reversed(nodes):
-        owner = parent if is_exclusive(parent) else owners.get(parent)
+        owner = parent if parent.exclusive else owners.get(parent)
         if owner is None:
             continue
         for child in parent.below:

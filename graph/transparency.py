@@ -13,7 +13,7 @@ from collections.abc import Collection
 
 from .features import overrides
 from .fops import FOPS
-from .translator import Translator, is_server
+from .translator import Translator
 
 
 def is_transparent(node: Translator, fops: Collection[str] = FOPS) -> bool:
@@ -38,5 +38,5 @@ def set_down_reason(node: Translator, reason: str) -> None:
 
 def outermost(node: Translator) -> Translator:
     """Return the highest of the filters above a node, or the node. Its cluster knows it by that name."""
-    above = [parent for parent in node.parents if not is_server(parent)]
+    above = [parent for parent in node.parents if not parent.listens]
     return outermost(above[0]) if len(above) == 1 and above[0].children_allowed == (1, 1) else node

@@ -30,7 +30,6 @@ from volgraph.graph.linking.render import options_set
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.runtime import log_queue
 from volgraph.graph.runtime.futures import running_loop
-from volgraph.graph.translator import is_server
 
 from .errors import CLOSED
 from .forking import PerProcess
@@ -309,7 +308,7 @@ class Connector:
         self.remember(graph)
         if volume.graph.is_reloadable:
             self._graph = volume.graph
-        if not isinstance(self.source, Translator) and not is_server(graph.top):  # those outlive their volumes
+        if not isinstance(self.source, Translator) and not graph.top.listens:  # those outlive their volumes
             keeper.close_when_dropped(volume)
         connection = Connection(volume, keeper.thread, keeper.stop_thread)
         _connections.add(connection)

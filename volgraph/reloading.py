@@ -58,7 +58,6 @@ from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.status import SPEC, Remedy, refusal
 from volgraph.graph.status.diagnosis import not_up
 from volgraph.graph.status.probe import query
-from volgraph.graph.translator import is_server
 from volgraph.graph.walk import visit_tree
 from volgraph.translators.base.exchange import Frontend, Gate
 from volgraph.translators.storage.strict_mode import ModeUser
@@ -289,7 +288,7 @@ class ReloadableGraph(Graph):
             return False
         if spec != self.origin.spec:
             self._refuse_unsupported()
-        new, old = await self._linked(spec, None if is_server(self.top) else top), await self._relinked()
+        new, old = await self._linked(spec, None if self.top.listens else top), await self._relinked()
         for check in self.reload_checks:
             await check(new)
         refuse_overlaps(new)
@@ -397,7 +396,7 @@ class ReloadableGraph(Graph):
             raise refusal(errno.EOPNOTSUPP, f"{fact}, so a reload would lose them")
 
     def _refuse_other_server(self, new: Translator) -> None:
-        if self._server is None and not is_server(new):
+        if self._server is None and not new.listens:
             return
         if (new.name, type(new)) != (self.top.name, type(self.top)):
             raise refusal(errno.EINVAL, "a reload cannot add, rename or remove the server at the top", RESTART)

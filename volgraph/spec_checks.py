@@ -25,7 +25,7 @@ from volgraph.graph.linking.registry import also_declared, is_overridden
 from volgraph.graph.linking.secret_files import all_secrets, secrets_of
 from volgraph.graph.runtime.local_files import privacy_warning
 from volgraph.graph.status import Problem, one_line
-from volgraph.graph.translator import implementation_of, is_server
+from volgraph.graph.translator import implementation_of
 from volgraph.translators.base.block_transform import is_transform
 from volgraph.translators.storage.strict_mode import ModeUser
 
@@ -136,7 +136,7 @@ class _Route(NamedTuple):
 def volume_change(old: Translator, new: Translator) -> str:
     """Return what makes `new` another volume than `old`, as the predicate of a sentence, or "" if it is the same."""
     pairs = [(old, new)]
-    if is_server(old):  # clients ask for an export by its name
+    if old.listens:  # clients ask for an export by its name
         nodes = {node.name: node for node in children_first(new)}
         pairs += [(export, nodes[export.name]) for export in old.children if export.name in nodes]
     return next((change for pair in pairs for change in _changes(*pair)), "")
@@ -212,7 +212,7 @@ def _routes(node: Translator, layers: tuple[Translator, ...] = ()) -> Iterator[_
         yield _Route(node, layers, _locations(node))
         return
     below = node.below
-    if is_server(node):  # a brick may be exported beside its mirror
+    if node.listens:  # a brick may be exported beside its mirror
         below = whole_exports(node)
     elif _is_cluster(node) or is_transform(node):
         layers += (node,)

@@ -19,7 +19,7 @@ from ..admin import Healable
 from ..graph import children_first
 from ..plugins.class_checks import warn_of_ignored_hook
 from ..status import SPEC, Code, Problem, Remedy
-from ..translator import Translator, implementation_of, is_server
+from ..translator import Translator, implementation_of
 
 # --- declarations -----------------------------------------------------------------------------------------------------
 
@@ -86,7 +86,7 @@ def placement_of(node: Translator) -> Placement:
     if placed is None and isinstance(meant := getattr(type(node), "placement", None), Placement | property):
         warn_of_ignored_hook(type(node), "placement", meant, "make it a method and inherit from Placed")
     declared = Placement() if placed is None else placed.placement()
-    if len(node.below) < 2 or is_server(node):
+    if len(node.below) < 2 or node.listens:
         return declared
     breaks = {*declared.breaks, Assumption.WHOLE_VOLUME}
     if getattr(implementation_of(node, Healable) or node, "is_mirror", len(node.children) > 1):

@@ -35,7 +35,7 @@ from ..healing import Backlog, HealHistory
 from ..linking.placement import placement_of
 from ..logs import best_effort, get_logger, ignoring
 from ..replies import Space
-from ..translator import State, Translator, implementation_of, is_server
+from ..translator import State, Translator, implementation_of
 from ..types import ROOT_LOC, Call
 from ..xdata import STATUS_KEY, SUSPECT_KEY
 from . import diagnosis
@@ -308,7 +308,7 @@ def _is_same(one: Problem, other: Problem) -> bool:
 def _unchecked(node: Translator) -> list[Problem]:
     """Return a notice for a cluster that has no way to report that its children disagree."""
     speaks = any(implementation_of(node, protocol) is not None for protocol in (Diagnosable, Healable, Checkable))
-    if speaks or len(node.children) < 2 or is_server(node):
+    if speaks or len(node.children) < 2 or node.listens:
         return []
     message = f"volgraph cannot check or heal {node.name}: {node.type_name} does not implement Healable"
     return [Problem(Code.UNCHECKED, node.name, message, impact=Impact.NOTICE)]

@@ -26,7 +26,6 @@ from volgraph.graph.link import _Linker
 from volgraph.graph.status import Code, Impact, tree
 from volgraph.graph.status.probe import with_problems
 from volgraph.graph.status.tree import NodeStatus
-from volgraph.graph.translator import is_server
 from volgraph.sharing import fingerprint
 
 _EXPORTED = [getattr(translators, name) for name in translators.__all__]
@@ -91,7 +90,7 @@ def _init_node(init, node, name, children=(), **options):
 
 
 def _init_graph(init, graph, top, *args, **kwargs):
-    init(graph, layer_above(top) if isinstance(top, BUILT_IN) and not is_server(top) else top, *args, **kwargs)
+    init(graph, layer_above(top) if isinstance(top, BUILT_IN) and not top.listens else top, *args, **kwargs)
     for node in graph.nodes:
         if type(node) in BUILT_IN:
             assert all(isinstance(child, Layer) for child in node.below), f"an edge of {node.name} has no layer"

@@ -24,7 +24,6 @@ from volgraph.graph.admin import Healable, find_all, mirrors_in
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.healing import HealCode, HealItem, HealReport, NamedPath
 from volgraph.graph.status.diagnosis import retried
-from volgraph.graph.translator import is_server
 from volgraph.graph.walk import fill_paths, listing
 
 from ..errors import StrPath
@@ -57,7 +56,7 @@ def unhealable(graph: Graph) -> list[HealItem]:
             code=HealCode.UNSUPPORTED,
         )
         for node in graph.nodes
-        if len(node.children) > 1 and not is_server(node) and node not in healable and getattr(node, "is_mirror", True)
+        if len(node.children) > 1 and not node.listens and node not in healable and getattr(node, "is_mirror", True)
     ]
 
 

@@ -37,7 +37,6 @@ from volgraph.graph.options import duration, size
 from volgraph.graph.status import Remedy, SpecWords
 from volgraph.graph.status.diagnosis import blank_clusters
 from volgraph.graph.status.text import UNNAMED, hints, other_notes, remedies_of, with_remedies
-from volgraph.graph.translator import is_server
 from volgraph.volspec import Spec, SpecError, load, parse
 from volgraph.volspec.errors import printable
 from volgraph.volspec.reading import SCHEME, in_cluster, not_found, partition_spec
@@ -458,7 +457,7 @@ def from_stdin(args: argparse.Namespace) -> Graph:
 
 def one_volume(graph: Graph, spec: str) -> Graph:
     """Return the graph, or raise `UsageError` if its top is a server with several independent exports."""
-    if is_server(graph.top):
+    if graph.top.listens:
         names = ", ".join(child.name for child in graph.top.children)
         raise UsageError(f"{spec}: {graph.top.name} exports several volumes", f"choose one with --top: {names}")
     return graph

@@ -12,7 +12,6 @@ from volgraph.graph import Capability, Data, Fd, Graph, Loc, children_first
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.helpers import write_in_full
 from volgraph.graph.logs import get_logger, log_ignored
-from volgraph.graph.translator import is_exclusive
 from volgraph.translators.base.path_store import Objects, PathStore, StoreError, direct_access
 from volgraph.translators.storage.memory import Memory
 
@@ -182,7 +181,7 @@ async def _flip(position: int, readv: Fop, *args: Any, **kwargs: Any) -> Data:
 @freshness()
 async def undecodable_data_is_ebadmsg_or_euclean(bench: FopBench) -> None:
     """A translator need not notice a flipped byte. If it does, only these errnos make a mirror repair the replica."""
-    if any(map(is_exclusive, children_first(bench.top))):
+    if any(each.exclusive for each in children_first(bench.top)):
         raise NotApplicable("a mirror in the stack handles damage itself")
     for position in (0, 20, 100, -1):
         fd = await bench.opened(await bench.file(b"file%d" % position, bench.large[:3000]), os.O_RDONLY)

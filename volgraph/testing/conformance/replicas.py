@@ -26,7 +26,6 @@ from volgraph.graph import (
     children_first,
 )
 from volgraph.graph.errors import DAMAGED, is_outcome_unknown
-from volgraph.graph.translator import is_exclusive
 from volgraph.graph.xdata import MISSED_KEY, PRE_IMAGE_KEY
 from volgraph.translators.common.cluster import INTERNAL_PID
 from volgraph.translators.common.missed_changes import (
@@ -224,7 +223,7 @@ async def error_of(fop: Awaitable[object]) -> OSError | None:
 @errnos()
 async def damage_is_reported_as_ebadmsg_or_euclean(bench: FopBench) -> None:
     """A mirror repairs such a replica. EIO may also mean a split-brain below, which it must not overwrite."""
-    if any(map(is_exclusive, children_first(bench.top))):
+    if any(each.exclusive for each in children_first(bench.top)):
         raise NotApplicable("a mirror in the stack handles damage itself")
     for code in sorted(DAMAGED):
         fd = await bench.opened(await bench.file(b"file%d" % code, b"DATA"), os.O_RDONLY)

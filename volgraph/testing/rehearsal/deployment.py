@@ -16,7 +16,6 @@ import attrs
 from volgraph.graph import Graph, Translator, children_first, link
 from volgraph.graph.admin import Remote, find_all, mirrors_in
 from volgraph.graph.linking.registry import BUILT_IN, Types, is_built_in
-from volgraph.graph.translator import is_server
 from volgraph.opening import warn_of_options
 from volgraph.volspec import Option, Problem, Spec, SpecError, Volume, Word
 
@@ -83,7 +82,7 @@ def deploy(spec: Spec, types: Mapping[str, type[Translator]], allow: Collection[
     types = {name: cls for name, cls in types.items() if name not in (CLIENT, MEMORY)}
     graph = link(spec, types, serve=False)
     warn_of_options(graph)
-    if is_server(graph.top):
+    if graph.top.listens:
         hint = f"choose one with --top: {', '.join(child.name for child in graph.top.children)}"
         raise SpecError([spec.problem("the server exports several volumes", None, graph.top.name, hint)])
 
@@ -96,7 +95,7 @@ def deploy(spec: Spec, types: Mapping[str, type[Translator]], allow: Collection[
             volumes[name] = Volume(volume.name, Word(MEMORY))
         elif name in disks:
             volumes[name] = _client_of(volume, disks[name])
-        elif is_server(Types(types)[volume.type.text]):
+        elif Types(types)[volume.type.text].listens:
             volumes[name] = with_options(volume, {}, ALL_OPTIONS)
             notes.append(f"the clients of '{name}': rehearse their spec too")
     own = {node.name: disks.pop(node.name) for node in leaves}
