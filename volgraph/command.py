@@ -49,7 +49,7 @@ def _run(argv: Sequence[str] | None) -> int:
     if words[:1] == ["help"]:
         words = [*words[1:2], "--help"]
     try:
-        args = _parser(words).parse_args(words)
+        args = _parse(words)
     except SystemExit as stop:
         return stop.code if isinstance(stop.code, int) else 2
     try:
@@ -67,25 +67,22 @@ def _run_with_log(args: argparse.Namespace) -> Any:
         return args.run(args)
 
 
-def _parser(argv: Sequence[str]) -> argparse.ArgumentParser:
-    """Build the parser. Import only the requested command's module, since importing all takes 0.2 s."""
+def _parse(words: Sequence[str]) -> argparse.Namespace:
+    """Parse a command line. Import only the requested command's module, since importing all takes 0.2 s."""
     from .cli import COMMAND_ALIASES, COMMANDS
-    from .cli.parser import CommandParser, MainParser, ShowVersion, close_to
+    from .cli.parser import CommandParser, MainParser, close_to
 
     parser = MainParser(prog="volgraph", description=ABOUT, epilog=EPILOG)
-    parser.add_argument("--version", action=ShowVersion, nargs=0, help="show the version and exit")
     commands = parser.add_subparsers(metavar="COMMAND", required=True, prog="volgraph", parser_class=CommandParser)
-    name = COMMAND_ALIASES.get(argv[0], argv[0]) if argv else ""
+    name = COMMAND_ALIASES.get(words[0], words[0]) if words else ""
     if name in COMMANDS:
         import_module(f"{__package__}.cli.{COMMANDS[name].module}").register(commands)
-    elif name and not name.startswith("-"):
+        return commands.choices[name].parse_command(words)
+    if name.startswith("-"):
+        parser.require_option(name)
+    elif words:
         parser.error(f"unknown command '{name}'{close_to(name, (*COMMANDS, *COMMAND_ALIASES, '--version'))}")
-    else:
-        if name:
-            parser.require_option(name)
-        for name in COMMANDS:
-            commands.add_parser(name)
-    return parser
+    return parser.parse_args(words)
 
 
 def _failed(error: Exception, args: argparse.Namespace) -> int:

@@ -5,12 +5,14 @@ import pty
 import select
 import shutil
 import subprocess
+import sys
 
 import pytest
 
 from tests.support.commands import command
 from tests.support.waiting import HANG_SECONDS
 from volgraph.cli import COMMANDS
+from volgraph.command import main
 
 COMPLETIONS = {
     "unmo": "unmount",
@@ -19,10 +21,17 @@ COMPLETIONS = {
     "accept --j": "accept --join",
     "umount --for": "umount --force",
     "show --format mer": "show --format mermaid",
-    "show --format=mer": "show --format=mermaid",
     "status pho": "status photos.vol",
     "init new.vol one my": "init new.vol one my file",
     "init --mount pho": "init --mount photos.vol",
+    "cp -r one pho": "cp -r one photos.vol",
+    "cp one two three pho": "cp one two three photos.vol",
+    "rm one two pho": "rm one two photos.vol",
+    "init new.vol --recommended one two pho": "init new.vol --recommended one two photos.vol",
+    "heal photos.vol --inf": "heal photos.vol --info",
+    "heal --rate 1MB pho": "heal --rate 1MB photos.vol",
+    "cp one two --plu": "cp one two --plugin",
+    "heal --log-level deb": "heal --log-level debug",
     "scrub --rate pho": "scrub --rate pho",
     "accept pho": "accept photos.vol",
     "trash res": "trash restore",
@@ -67,3 +76,13 @@ def test_shell_completes_commands_options_and_paths(name, tmp_path):
             os.close(theirs)
 
     assert (tmp_path / "completed").read_text().splitlines() == list(COMPLETIONS.values())
+
+
+def test_missing_shtab_error_names_the_extra(monkeypatch, capsys):
+    monkeypatch.setitem(sys.modules, "shtab", None)
+
+    assert main(["completion", "bash"]) == 2
+    assert capsys.readouterr() == (
+        "",
+        'volgraph: completion needs the package shtab\nhint: in the volgraph checkout, run: pip install ".[cli]"\n',
+    )

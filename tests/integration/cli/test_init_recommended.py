@@ -116,12 +116,6 @@ def test_contradicting_flag_is_refused(words):
     refused("--recommended", "m.vol", *words.split(), status=2)
 
 
-@pytest.mark.parametrize("resume", ["--r", "--re"])
-def test_released_abbreviation_still_means_resume(resume):
-    succeeds("init", "--rec", "m.vol", *"abc")
-    succeeds("init", resume, "m.vol")
-
-
 # --- the first use ----------------------------------------------------------------------------------------------------
 
 

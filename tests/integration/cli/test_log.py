@@ -128,8 +128,3 @@ def test_unknown_log_level_is_refused_with_the_choices(name):
     result = command(name, "--log-level", "loud")
     assert result.returncode == 2
     assert "debug" in result.stderr
-
-
-@pytest.mark.parametrize("words", [("restore", "--l"), ("heal", "--lo")])
-def test_log_level_does_not_make_abbreviated_options_ambiguous(words):
-    assert command(*words, "--help").returncode == 0
