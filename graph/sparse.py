@@ -13,7 +13,7 @@ from functools import partial
 from itertools import groupby
 
 from .graph import children_first
-from .helpers import read_in_full, write_in_full
+from .in_full import read_in_full, write_in_full
 from .runtime.concurrency import CONCURRENCY, Budget, open_window, run_concurrently
 from .translator import Translator
 from .types import SEEK_DATA, Buffer, Call, Fd

@@ -43,6 +43,7 @@ COMMANDS_INTRODUCTION = """\
 
 `SPEC` is the path of a spec file, or `gluster://HOST[:PORT]/ID` to fetch the spec from a server. `SPEC:/path` is a path
 inside its volume. `volgraph COMMAND --help` prints its arguments, and `volgraph --version` the version.
+Options may stand before, between or after the arguments, and cannot be abbreviated. `--` ends the options.
 The [command line guide](../guide/command-line.md) has examples.
 """
 
@@ -316,9 +317,7 @@ A *contract* is a rule that every translator must follow. It is a small function
 states the rule. `check_conformance` runs those of the {count} that apply, reports the violated ones by name, and takes
 the same names in `without=`. The [testing kit guide](../guide/testing-kit.md) shows how to use it.
 
-This page and the reports show `Contract.title`. `Contract.name` and `str(contract)` return a
-[stable identifier](../../volgraph/testing/conformance/compat.py), which may differ. `without=`, `replay=` and
-`changed_contracts` accept both.
+That name is `Contract.title`, and also `str(contract)`. `replay=` and `changed_contracts` take it too.
 
 A contract applies unconditionally unless it has one of these labels:
 

@@ -34,8 +34,6 @@ from ..translator import (
     Translator,
     exporting_server,
     is_below_a_mirror,
-    is_exclusive,
-    is_server,
 )
 from ..types import Call, EntryLockCommand, Flock, LockType
 from .class_checks import plugin_classes
@@ -59,7 +57,7 @@ def add_drains(nodes: Iterable[Translator]) -> None:
 
 
 def _is_wrapper(node: Translator) -> bool:
-    has_own_rules = is_server(node) or is_exclusive(node) or node.exchanges_child or node._simulates_link
+    has_own_rules = node.listens or node.exclusive or node.exchanges_child or node._simulates_link
     return len(node.children) == len(node.below) == 1 and not has_own_rules
 
 

@@ -5,7 +5,7 @@
     silence   that a server has timed out           it is removed, or a minute old
     run       how far a brick's owner has come      it is removed, or the boot ID changes
 
-So no kind depends on whether a reboot clears the store. Other releases read the same files.
+So no kind depends on whether a reboot clears the store.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 import inspect
 import pydoc
 import re
-import subprocess
-import sys
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType
@@ -79,9 +77,6 @@ def documented() -> dict[str, list[object]]:
         for path in re.findall(r"^::: (\S+)", page.read_text(), re.MULTILINE):
             module, _, name = path.rpartition(".")
             found.setdefault(name, []).append(getattr(import_module(module), name))
-    aliases = read("api/retired.md").partition("## Aliases")[2]
-    for name, alias in re.findall(r"^\| `(\w+)` \| `(\w+)` \|$", aliases, re.MULTILINE):
-        found[alias] = found[name]
     return found
 
 
@@ -93,16 +88,6 @@ def test_every_exported_name_is_listed_and_has_a_docstring(module: str) -> None:
     assert names
     assert [name for name, each in names.items() if each not in listed.get(name, [])] == []
     assert [name for name, each in definitions.items() if not each.__doc__] == []
-
-
-@pytest.mark.parametrize("name", ["volgraph", "volgraph.graph", "volgraph.testing"])
-def test_retired_names_are_omitted_from_dir_and_the_main_pages(name: str) -> None:
-    module = import_module(name)
-    retired = set(re.findall(r"^(?::::.*\.|\| `\w+` \| `)(\w+)", read("api/retired.md"), re.MULTILINE))
-    main_pages = "".join(page.read_text() for page in (REFERENCE / "api").iterdir() if page.name != "retired.md")
-
-    assert set(module.__all__) - set(dir(module)) == retired & set(module.__all__) != set()
-    assert retired.isdisjoint(re.findall(r"^:::.*\.(\w+)", main_pages, re.MULTILINE))
 
 
 def test_every_api_page_begins_with_a_command_that_shows_a_docstring() -> None:
@@ -174,12 +159,6 @@ def test_reference_and_explain_list_python_keyword_of_each_option(
     assert list(explained) == [option.key for option in options_of(cls)]
     assert list(explained.values()) == [name for name in keywords if name != "store"]  # an object, so not in a spec
     assert dict(re.findall(r"^\| `(\S+)`<br>`(\w+)=`", page, re.MULTILINE)) == explained
-
-
-def test_released_pages_command_still_writes_translator_pages(tmp_path: Path) -> None:
-    subprocess.run([sys.executable, "-m", "volgraph.commands.pages", tmp_path], check=True)
-
-    assert {path.name: path.read_text() for path in tmp_path.iterdir()} == pages()
 
 
 @pytest.mark.parametrize("cls", CLASSES, ids=lambda cls: cls.__name__)

@@ -13,6 +13,7 @@ import pytest
 
 import volgraph
 from tests.proofs.power_loss.failing_disk import HangingDisk
+from tests.support.cluster import pool_admin
 from tests.support.scenarios.file_clock import advance_file_clock
 from tests.support.status import findings, health_of
 from tests.support.storage.disk_faults import seams_with, wait_for_state
@@ -265,7 +266,7 @@ def rescued_changed_and_lost() -> None:
 def test_outdated_rescued_file_is_unreadable_until_check_reports_it() -> None:
     rescued_changed_and_lost()
     with volgraph.open_sync(top := pool()) as vol:
-        vol._portal.call(top.accept, "b")
+        vol._portal.call(pool_admin.accept, top, "b")
         assert vol.read_bytes("/d/2") == FILES["/d/2"]
         for name in ("/d/0", "/d/renamed"):
             with pytest.raises(OSError, match="old version"):
@@ -281,7 +282,7 @@ def test_second_drain_rescues_only_unchanged_files() -> None:
     os.mkdir("c")
     with failing("abc") as vol:
         assert ["b, which is offline" in why for why in drain_a(vol).values()] == [True] * len(FILES)
-        vol._portal.call(vol.graph.top.accept, "b")
+        vol._portal.call(pool_admin.accept, vol.graph.top, "b")
         left = drain_a(vol)
         assert left.keys() == {"/d/0", "/d/renamed"}
         assert all("old version" in why for why in left.values())

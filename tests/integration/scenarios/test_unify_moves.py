@@ -11,6 +11,7 @@ import anyio
 import pytest
 
 import volgraph
+from tests.support.cluster import pool_admin
 from tests.support.forked.process import start_python
 from tests.support.scenarios.serving import ServerProcess, client
 from volgraph.translators import Unify
@@ -93,10 +94,10 @@ async def test_drain_by_another_client_loses_no_concurrent_write(root: Path) -> 
                     assert isinstance(mover, Unify)
                     while moved < 6:
                         for name in DISKS:
-                            result = await mover.drain(name)
+                            result = await pool_admin.drain(mover, name)
                             assert result.left == []
                             moved += result.files
-                            await mover.undo_drain(name)
+                            await pool_admin.undo_drain(mover, name)
             await writer.check(other)
 
 

@@ -288,9 +288,6 @@ async def test_layer_that_overrides_lookup_gets_no_poll(examined):
         async def lookup(self, call, loc):
             return await self.child.lookup(call, loc)
 
-        def features(self, inherited):
-            return inherited
-
     replicas = [Renaming("a", [Memory("disk")]), Memory("b"), Memory("c")]
     async with volgraph.open(Afr.recommended("mirror", replicas)) as vol:
         await fill(vol)

@@ -90,7 +90,7 @@ def by_scenario(scenario: Callable[[], Coroutine[Any, Any, None]]) -> Detector:
 
 
 def without_stamps(detect: Detector) -> Detector:
-    """Run a detector as on bricks of an older release, for a bug whose effect a stamp would hide."""
+    """Run a detector on bricks without stamps, for a bug whose effect a stamp would hide."""
 
     def unstamped() -> str:
         with mock.patch.object(journal, "stamp_rules_out_edit", return_value=False):

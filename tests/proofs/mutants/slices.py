@@ -103,7 +103,7 @@ async def another_client_completes_the_sink():
     async def write_and_heal(_):
         await file.write(1, b"3")
         await file.reach("writer", "abc")
-        with mock.patch.object(BlockSlices, "step", return_value=None):  # as earlier releases do
+        with mock.patch.object(BlockSlices, "step", return_value=None):  # as for a child without `watches`
             await file.writer.heal("/f")
 
     async with stale_file() as file:

@@ -80,7 +80,7 @@ TREES = (
         "L65",
         "an fd is released before the unlock that goes through it",
         replacing(Assembly, "_release_after", release_immediately),
-        by_test("bounded-time", scenarios.release_does_not_overtake_unlock_on_older_server),
+        by_test("bounded-time", scenarios.release_does_not_overtake_queued_unlock),
     ),
     Mutant(
         "L66",

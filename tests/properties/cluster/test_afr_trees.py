@@ -34,8 +34,8 @@ def test_close_leaves_no_lock_on_inner_servers():
     run(main, seed=1)
 
 
-def test_release_does_not_overtake_unlock_on_older_server():
-    scenarios.release_does_not_overtake_unlock_on_older_server()
+def test_release_does_not_overtake_queued_unlock():
+    scenarios.release_does_not_overtake_queued_unlock()
 
 
 # --- the caller's expectation -----------------------------------------------------------------------------------------

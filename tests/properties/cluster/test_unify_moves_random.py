@@ -10,6 +10,7 @@ import attrs
 import pytest
 
 from tests.support.cases import soak
+from tests.support.cluster import pool_admin
 from tests.support.cluster.unify_bench import Bench, Disks, clients, placement_violations, unified
 from volgraph.graph import Fd, Loc
 from volgraph.testing.runtime.loop import run
@@ -123,11 +124,11 @@ async def play(seed: int) -> int:
             group.start_soon(work)
             while not finished.is_set():
                 for number, store in enumerate(disks.children):
-                    drained = await mover.top.drain(f"c{number}")
+                    drained = await pool_admin.drain(mover.top, f"c{number}")
                     left = [path for path, item in store.image().items() if item.kind != "directory"]
                     assert drained.left or not left, "a drained disk must hold no files"
                     moved += drained.files
-                    await mover.top.undo_drain(f"c{number}")
+                    await pool_admin.undo_drain(mover.top, f"c{number}")
         seen = {path: data for path, data in (await mover.tree()).items() if isinstance(data, bytes)}
         assert seen == {path: content.data for path, content in workload.files.items()}
         for fd in workload.fds:

@@ -15,7 +15,7 @@ from volgraph.translators import Afr, Cipher, Distribute, Memory, Posix, Shard, 
 from volgraph.translators.base import BlockTransform
 
 ONE_ORDER = [attrs.evolve(each, orders=1) for each in contracts(brick=False) if not each.faults]
-UNLINKED = [each for each in ONE_ORDER if "an_unlink" in each.name]
+UNLINKED = [each for each in ONE_ORDER if each.title.startswith("unlinked_")]
 
 
 class Padded(BlockTransform):

@@ -19,7 +19,6 @@ from tests.support.simulation.file_locks import (
     locks_of,
     restart,
     set_lock,
-    wait_without_yielding,
 )
 from tests.support.simulation.silence import briefly
 from volgraph.graph import Flock, LockCommand
@@ -213,19 +212,6 @@ async def test_getlk_ignores_a_leftover(stack):
     assert reply.flock.type == UNLOCK
 
 
-async def test_holder_beside_a_leftover_excludes_a_released_client(stack):
-    cluster, (ours, theirs, released) = await open_files(stack, "xyz")
-    wait_without_yielding(cluster.mirrors["z"])
-    await leave_leftover(cluster, ours, "a")
-    await set_lock(theirs, WRITE)
-    waiting = start(released)
-    cluster.network.mend()
-    await anyio.sleep(10)
-    assert (holders(cluster, theirs), waiting.settled) == ("bc", False)
-    await set_lock(theirs, UNLOCK)
-    await briefly(waiting)
-
-
 # --- upgrades and downgrades ------------------------------------------------------------------------------------------
 
 
@@ -416,7 +402,7 @@ def test_fuzzed_faults_of_a_minority_lose_no_lock_and_no_update(names, seed):
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("names", ["abc", "abcde"])
 def test_fuzzed_faults_of_a_majority_never_leave_two_holders(names, seed):
-    fuzz = fuzzed(seed, names, overlap=True, released="z")
+    fuzz = fuzzed(seed, names, overlap=True)
     assert fuzz.unsafe == []
     assert fuzz.losses
     assert fuzz.counts["increments"] > 8

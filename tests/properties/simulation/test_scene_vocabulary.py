@@ -11,10 +11,11 @@ import pytest
 from tests.support.simulation.quorum import Quorum
 from volgraph import Translator
 from volgraph.graph import FOPS
-from volgraph.testing import CheckFailed, check_consistency, play
-from volgraph.testing.simulation.consistency import Subject
+from volgraph.testing import CheckFailed, check_consistency
+from volgraph.testing.simulation.consistency import Subject, perform
 from volgraph.testing.simulation.random_scenes import Observed, random_scenes
 from volgraph.testing.simulation.scene import OPERATIONS, PARTIAL_LOSSES, TRIGGERED, read, text_of
+from volgraph.testing.simulation.stores import Files
 from volgraph.translators import Afr
 
 recommended = partial(Afr.recommended, "mirror")
@@ -26,6 +27,11 @@ def disk(disks):
 
 def above_disk(plugin):
     return lambda disks: plugin("plugin", disks)
+
+
+def play(scene, factory, copies=2, seed=0):
+    """Return the story of a scene, even if it has a violation."""
+    return perform(read(scene, copies), factory, Files, copies, seed, "asyncio")
 
 
 def outcomes(scene, factory=disk, copies=1):

@@ -82,7 +82,7 @@ async def test_long_holders_are_not_bypassed():
 
 @pytest.mark.parametrize("has_notices", [True, False])
 async def test_lock_that_is_abandoned_in_a_queue_is_bypassed(has_notices, monkeypatch):
-    if not has_notices:  # as on the servers of earlier releases
+    if not has_notices:  # as below a plugin that drops them
         monkeypatch.setattr(LockTable, "_notify_waiters", lambda *_: None)
     async with servers() as cluster:
         *earlier, owner, last = await cluster.holds("stuvwxyz")

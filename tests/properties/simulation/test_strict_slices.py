@@ -16,5 +16,5 @@ def test_sliced_heal_converges_beside_writers_and_faults(seed):
 @pytest.mark.parametrize("seed", soak_except(range(400), ci=[0, 2], nightly=range(16)))
 def test_sliced_heal_of_a_directory_converges_beside_writers_and_faults(seed):
     counts = run_name_slices(seed)
-    has_released_healer = seed % 3 == 0  # it takes no slices, and may be the one that copies all names
-    assert counts["name slices"] or (has_released_healer and counts["listing slices"]), counts
+    has_unsliced_healer = seed % 3 == 0  # it takes no slices, and may be the one that copies all names
+    assert counts["name slices"] or (has_unsliced_healer and counts["listing slices"]), counts

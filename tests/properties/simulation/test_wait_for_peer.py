@@ -289,7 +289,7 @@ async def test_record_does_not_outlast_a_period_without_the_option(servers):
     assert await servers.read() is None
 
 
-def test_older_servers_keep_their_failover_and_are_reported(monkeypatch):
+def test_servers_without_an_incarnation_keep_their_failover_and_are_reported(monkeypatch):
     async def scenario(servers):
         async with servers.opened() as volume:
             assert "peer-wait-unsupported" in await codes(volume)

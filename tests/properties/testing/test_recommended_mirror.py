@@ -13,7 +13,7 @@ from volgraph.testing.simulation.history import violations
 from volgraph.testing.simulation.plan import Do, Fault, Go, Step
 from volgraph.translators import Afr, Cipher, Memory
 
-SWEEPS = ("check_faults", "check_heal_faults", "sweep", "sweep_heal")
+SWEEPS = ("check_faults", "check_heal_faults")
 BRICKS = [*map(brick, "abc")]
 WRITE = [[Step(1.0, Do.CREATE, b"x"), Step(1.0, Do.WRITE, b"x")]]
 
@@ -65,9 +65,8 @@ def test_sweep_names_the_check_for_strict_writes_in_one_line(name):
         checks()[name]()
 
 
-@pytest.mark.parametrize("name", [name for name in checks() if not name.startswith("sweep")])
+@pytest.mark.parametrize("name", checks())
 def test_check_refuses_stack_that_open_refuses(name):
-    """The retired sweeps still accept their released example, which does not open."""
     with pytest.raises(SpecError, match="favorite-child-policy"):
         checks(favorite_child_policy="newest")[name]()
 

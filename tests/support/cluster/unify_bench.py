@@ -13,6 +13,7 @@ import anyio
 import anyio.lowlevel
 import attrs
 
+from tests.support.cluster import pool_admin
 from tests.support.cluster.path_fops import PathFops
 from volgraph.graph import (
     ROOT_GFID,
@@ -155,7 +156,7 @@ async def replace_disk(disks: Disks, number: int) -> None:
     """Replace a child's disk with a blank one, and accept it."""
     disks.children[number] = MemoryStore()
     async with unified(disks=disks, self_heal="off") as bench:
-        await bench.top.accept(f"c{number}")
+        await pool_admin.accept(bench.top, f"c{number}")
 
 
 @asynccontextmanager

@@ -1,7 +1,7 @@
 """Heals of small files in batches, beside two writers, under the faults of the simulation.
 
 The episodes are those of `slices`, but their faults strike during batches. With every third seed, one healer
-takes no batches, like a released client. To search: `python -m tests.support.simulation.batches FIRST LAST`.
+takes no batches, as above a plugin that masks them. To search: `python -m tests.support.simulation.batches FIRST LAST`.
 """
 
 import random
@@ -56,9 +56,9 @@ class BatchRun(SlicedRun):
 
     fops = "lookup", "readv", "rchecksum", "writev", "ftruncate", "fsetattr", "xattrop", "inodelk"
 
-    def __init__(self, cluster, is_encrypted, released, counts):
+    def __init__(self, cluster, is_encrypted, unbatched, counts):
         super().__init__(cluster, is_encrypted)
-        self.released, self.counts = released, counts
+        self.unbatched, self.counts = unbatched, counts
         cluster.inject_faults = partial(self.inject_into_batches, cluster.inject_faults)
 
     async def create(self, vol):
@@ -89,8 +89,8 @@ class BatchRun(SlicedRun):
                     await vol.fsync("/d")  # an earlier put of this name may have failed after its rename
 
     async def heal(self, vol, verify):
-        if self.cluster.seed % 3 == 0 and not self.released:
-            self.released.add(vol.graph.top)
+        if self.cluster.seed % 3 == 0 and not self.unbatched:
+            self.unbatched.add(vol.graph.top)
         await super().heal(vol, verify)
 
     async def inject_into_batches(self, inject, faults):
@@ -110,7 +110,7 @@ class BatchRun(SlicedRun):
                 await anyio.sleep(0.002)
 
     async def episode(self, disaster):
-        self.released.clear()
+        self.unbatched.clear()
         await super().episode(disaster)
 
     def check_images(self, images):
@@ -123,15 +123,15 @@ class BatchRun(SlicedRun):
 
 def run_batches(seed):
     """Raise `AssertionError` on a violation, or return the counts of events and faults."""
-    rng, released, is_worthwhile = random.Random(seed), set(), Batcher.is_worthwhile
+    rng, unbatched, is_worthwhile = random.Random(seed), set(), Batcher.is_worthwhile
     with (
         small_batches(rng.randint(2, 8), rng.choice((0, PAGE))),
         mock.patch.object(
-            Batcher, "is_worthwhile", lambda self, n: self._afr not in released and is_worthwhile(self, n)
+            Batcher, "is_worthwhile", lambda self, n: self._afr not in unbatched and is_worthwhile(self, n)
         ),
         counting_batches() as counts,
     ):
-        return run_slices(seed, lambda *args: BatchRun(*args, released, counts)) + counts
+        return run_slices(seed, lambda *args: BatchRun(*args, unbatched, counts)) + counts
 
 
 if __name__ == "__main__":

@@ -11,7 +11,6 @@ import anyio
 from tests.support.simulation.silence import servers
 from volgraph.graph import Flock, LockCommand, LockType
 from volgraph.translators.cluster.afr import recommended_options
-from volgraph.translators.cluster.afr.mirror.locks.forwarded import LockAcquisition
 from volgraph.translators.protocol.client.locks import wire_owner
 
 READ, WRITE, UNLOCK = LockType
@@ -57,16 +56,11 @@ async def restart(cluster, server):
     cluster.network.accept_again(server)
 
 
-def wait_without_yielding(mirror):
-    """Make a client wait as releases up to 0.5.0 do: it needs every online replica, and keeps those that it has."""
-    mirror.caller_locks._acquisition = lambda *request: LockAcquisition(mirror, *request)
-
-
 class LockFuzz:
     """Clients read and increment a counter under locks of up to 15 s, while links and servers fail.
 
     `unsafe` lists what must never happen. `losses` lists failed calls, and locks that the next fault could take. It
-    stays empty if faults hit a minority at a time, unless a released client waits for the lock.
+    stays empty if faults hit a minority at a time.
     """
 
     HOSTS = "wxyz"
@@ -171,14 +165,9 @@ class LockFuzz:
             self._note(self.unsafe, host, "has used a lock that another client has had since")
 
 
-async def fuzz_locks(seed, names="abc", seconds=150, overlap=False, released=""):
-    """Return a finished `LockFuzz`. With `overlap`, any number of replicas fails, and without a pause.
-
-    The hosts in `released` wait for locks as earlier releases do.
-    """
+async def fuzz_locks(seed, names="abc", seconds=150, overlap=False):
+    """Return a finished `LockFuzz`. With `overlap`, any number of replicas fails, and without a pause."""
     async with locking_clients(LockFuzz.HOSTS, names, seed) as (cluster, volumes), anyio.create_task_group() as tasks:
-        for host in released:
-            wait_without_yielding(cluster.mirrors[host])
         fuzz = LockFuzz(cluster, seed, seconds)
         tasks.start_soon(fuzz.inject_faults, overlap)
         for host, volume in zip(LockFuzz.HOSTS, volumes, strict=True):

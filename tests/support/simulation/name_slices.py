@@ -1,7 +1,7 @@
 """Recoveries, heals and scrubs of a directory of many slices, beside two writers, under the faults of the simulation.
 
 The episodes are those of `slices`. With every third seed, one writer and one healer list each directory under its lock,
-as released clients do. To search: `python -m tests.support.simulation.name_slices FIRST LAST`.
+as without `name_watches`. To search: `python -m tests.support.simulation.name_slices FIRST LAST`.
 """
 
 import random
@@ -60,14 +60,14 @@ class DirectoryRun(SlicedRun):
 
     fops = "fstat", "readdirp", "opendir", "lookup", "mknod", "link", "unlink", "rename", "fsyncdir", "xattrop"
 
-    def __init__(self, cluster, is_encrypted, released):
+    def __init__(self, cluster, is_encrypted, unsliced):
         super().__init__(cluster, is_encrypted)
-        self.released = released
+        self.unsliced = unsliced
 
     async def as_client(self, number, work, *args):
         async def marked(vol, *args):
             if number % 2 and self.cluster.seed % 3 == 0:
-                self.released.add(vol.graph.top)
+                self.unsliced.add(vol.graph.top)
             await work(vol, *args)
 
         await super().as_client(number, marked, *args)
@@ -126,15 +126,15 @@ class DirectoryRun(SlicedRun):
 
 def run_name_slices(seed):
     """Raise `AssertionError` on a violation, or return the counts of events and faults."""
-    released, is_large = set(), holds.Hold.is_large_directory.fget
+    unsliced, is_large = set(), holds.Hold.is_large_directory.fget
     with (
         small_name_slices(random.Random(seed).randint(1, 3)),
         mock.patch.object(
-            holds.Hold, "is_large_directory", property(lambda hold: hold.afr not in released and is_large(hold))
+            holds.Hold, "is_large_directory", property(lambda hold: hold.afr not in unsliced and is_large(hold))
         ),
         counting_name_slices() as counts,
     ):
-        return run_slices(seed, lambda *args: DirectoryRun(*args, released)) + counts
+        return run_slices(seed, lambda *args: DirectoryRun(*args, unsliced)) + counts
 
 
 if __name__ == "__main__":

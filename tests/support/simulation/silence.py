@@ -6,6 +6,7 @@ import anyio
 
 import volgraph
 from tests.proofs.mutants.clients import mirror_clients
+from tests.support.status import messages
 from volgraph import testing
 from volgraph.graph import ROOT_GFID, Call, Loc
 from volgraph.translators import Afr, Client, Memory, Server
@@ -65,7 +66,7 @@ class Cluster:
         self.network.mend()
         await anyio.sleep(30)
         for mirror in self.mirrors.values():
-            assert mirror.replicas.all_online, mirror.health
+            assert mirror.replicas.all_online, messages(mirror)
             assert (await mirror.heal()).clean, "the heal is incomplete"
         await anyio.sleep(5)
         first, *others = ({path: each.content for path, each in one.image().items()} for one in self.bricks.values())

@@ -139,13 +139,13 @@ def at(name):
 
 
 def decode_late(chain, procedure, caller, request):
-    """Resolve the fd of a chained call only in its turn, as the servers of release 0.2 do."""
+    """Resolve the fd of a chained call only in its turn, so that a release can overtake it."""
     args = []
     chain.left.append((procedure, lambda: chain.serving.wind(chain.header, procedure, request, args), args))
 
 
 @mock.patch.object(ServedChain, "_decode", decode_late)
-def release_does_not_overtake_unlock_on_older_server():
+def release_does_not_overtake_queued_unlock():
     async def main():
         async with served_tree(2) as tree:
             await put(tree.vol, "/f")

@@ -65,12 +65,3 @@ def test_plugin_keeps_its_own_repr():
 def test_repr_works_before_init():
     """A traceback shows `self` when the constructor rejects an option."""
     assert repr(Posix.__new__(Posix)) == "Posix('')"
-
-
-def test_retired_members_work_but_are_not_listed():
-    node = Memory("brick")
-    graph = Graph(node)
-
-    assert (node.way_back, graph.brief) == ("", False)
-    assert {"glance", "way_back", "features"} & set(dir(node)) == {"features"}
-    assert {"brief", "has_door", "options"} & set(dir(graph)) == {"options"}

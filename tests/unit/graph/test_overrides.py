@@ -4,7 +4,6 @@ import attrs
 import pytest
 
 from volgraph import Translator
-from volgraph.graph.compat import ADDED_MEMBERS, RetiredHooks
 from volgraph.graph.plugins.class_checks import incompatible_overrides
 from volgraph.translators import Memory
 
@@ -16,7 +15,7 @@ def plugin(name, member):
 
 
 def messages(name, member):
-    return [message for _, message in incompatible_overrides(plugin(name, member), Translator, ADDED_MEMBERS)]
+    return [message for _, message in incompatible_overrides(plugin(name, member), Translator)]
 
 
 async def takes_nothing(self): ...
@@ -30,9 +29,9 @@ def test_warning_gives_the_purpose_signature_and_location():
 
 
 def test_every_member_is_checked_and_has_a_purpose():
-    for name in MEMBERS - ADDED_MEMBERS:
+    for name in MEMBERS:
         (message,) = messages(name, lambda self, *, needed: needed)
-        assert "released plugins" not in message or name in vars(RetiredHooks)
+        assert name in message
 
 
 @pytest.mark.parametrize(

@@ -260,3 +260,15 @@ def test_error_common_to_all_contracts_is_reported_once() -> None:
 
     assert report.count("ZeroDivisionError") == 1
     assert f" and {len(contracts()) - 1} others: ZeroDivisionError()" in report
+
+
+@pytest.mark.anyio
+async def test_prove_notices_reads_that_change_the_case_of_letters() -> None:
+    class Upper(Translator):
+        async def readv(self, call: Any, fd: Any, size: int, offset: int, flags: int = 0) -> Data:
+            reply = await self.child.readv(call, fd, size, offset, flags)
+            return reply.with_data(bytes(reply.data).upper())
+
+    with pytest.raises(AssertionError):
+        for contract in contracts():
+            await contract.prove(Upper("upper", [Memory("brick")]))

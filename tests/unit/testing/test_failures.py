@@ -7,8 +7,7 @@ import anyio
 import attrs
 import pytest
 
-from volgraph.graph import Changed, Data, Entries, Translator, Written, host
-from volgraph.graph.helpers import write_in_full
+from volgraph.graph import Changed, Data, Entries, Translator, Written, host, write_in_full
 from volgraph.testing import check_conformance
 from volgraph.testing.conformance.contents import failures
 from volgraph.translators import Afr, Memory

@@ -43,9 +43,7 @@ def test_result_lists_whole_and_partial_stages_as_left_out(not_linux):
     "check",
     [
         partial(testing.check_against_directory, plain),
-        partial(testing.like_a_directory, plain),
         partial(testing.check_crash_safety, print, print),
-        partial(testing.survives, print, print),
         partial(testing.check_translator, plain, replay="contracts-on-disk"),
         partial(testing.check_translator, plain, replay="above-pool: [('mkdir', b'a', 0o755)]"),
     ],

@@ -6,6 +6,7 @@ import random
 import pytest
 
 import volgraph
+from tests.support.cluster import pool_admin
 from tests.support.cluster.fips import Fips
 from tests.support.fuse.fake_kernel import Refused, fake_kernel
 from volgraph.fuse import abi
@@ -87,7 +88,7 @@ async def test_drain_moves_whole_file_despite_short_io(source, target) -> None:
         top._scheduler.turn = 0
         await vol.write_bytes("/f", TEXT)
         assert held(top) == [TEXT, None]
-        assert (await top.drain("a")).left == []
+        assert (await pool_admin.drain(top, "a")).left == []
         assert held(top) == [None, TEXT]
 
 
@@ -97,7 +98,7 @@ async def test_drain_keeps_source_if_copy_is_incomplete(source, target) -> None:
     async with volgraph.open(top) as vol:
         top._scheduler.turn = 0
         await vol.write_bytes("/f", TEXT)
-        assert len((await top.drain("a")).left) == 1
+        assert len((await pool_admin.drain(top, "a")).left) == 1
         assert held(top) == [TEXT, None]
 
 

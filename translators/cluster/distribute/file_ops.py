@@ -37,8 +37,8 @@ from volgraph.graph import (
     Written,
     fail,
     host,
+    write_in_full,
 )
-from volgraph.graph.helpers import write_in_full
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.translators.common.cluster import has_link_mode
 

@@ -41,8 +41,6 @@ Modules, in reading order:
     maintenance/   operator tasks: check, adopt, migrate, drain and balance
 """
 
-from volgraph.translators.common.disk_list import pool_labels
-
 from .unify import Unify
 
-__all__ = ["Unify", "pool_labels"]
+__all__ = ["Unify"]

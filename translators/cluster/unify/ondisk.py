@@ -13,8 +13,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from struct import Struct
 
-from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Entries, Fd, Gfid, Loc, Translator, host
-from volgraph.graph.helpers import NO_FILES, write_in_full
+from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Entries, Fd, Gfid, Loc, Translator, host, write_in_full
+from volgraph.graph.helpers import NO_FILES
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.status import refusal
 from volgraph.translators.common.disk_list import DISK_ID_PREFIX, DISK_LIST_PREFIX

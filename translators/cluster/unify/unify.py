@@ -43,11 +43,10 @@ from volgraph.graph import (
     option,
 )
 from volgraph.graph import options as kinds
-from volgraph.graph.admin import MigrationProgress, MigrationReport
 from volgraph.graph.features import Features, PathQuery, Resolved, features_of, unresolved
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.options import Converted
-from volgraph.graph.status import Impact, one_line
+from volgraph.graph.status import one_line
 from volgraph.graph.translator import as_node
 from volgraph.graph.xdata import HOLDER_KEY, LOST_KEY, REMEMBERED_KEY, SUSPECT_KEY
 from volgraph.translators.common.cluster import pattern_warning, sync_pool_directory, total_space
@@ -356,44 +355,6 @@ class Unify(FileOps, LossReporter):
         elif self.state is not State.DOWN:
             offline = self.members.children_offline if self.namespace.state is State.UP else [self.namespace]
             self.rise(ChildDown(self, ", ".join(map(self.members.why_offline, offline))))
-
-    # --- the released methods; commands use `UnifyAdmin` --------------------------------------------------------------
-
-    @property
-    def health(self) -> str:
-        """`up` or `down`, followed by each warning, as one line of text. Code should use `Diagnosable`."""
-        warnings = [each for each in self._admin.diagnose() if each.impact is Impact.DEGRADED]
-        return ", ".join([self.state.value, *(one_line(each.message, each.remedies) for each in warnings)])
-
-    @property
-    def kept_out(self) -> Mapping[str, str]:
-        found = [quarantine.problem(name) for name, quarantine in self.members.quarantined.items()]
-        return {each.node: one_line(each.message, each.remedies) for each in found}
-
-    async def accept(self, name: str) -> None:
-        """Use the disk that is now at this child, although it is not the expected one."""
-        await self._admin.accept_member(name, join=False)
-
-    async def drain(self, name: str, report: MigrationProgress = lambda moved: None) -> MigrationReport:
-        """Migrate all files of a child to the other children."""
-        return await self._admin.drain(name, report)
-
-    async def undo_drain(self, name: str) -> None:
-        await self._admin.undo_drain(name)
-
-    async def balance(
-        self,
-        report: MigrationProgress = lambda moved: None,
-        moved: MigrationReport | None = None,
-        fewer_copies: bool = False,
-    ) -> MigrationReport:
-        """Migrate files from full children to emptier ones.
-
-        `moved` is earlier progress to add to. With `fewer_copies`, children that keep fewer replicas are also targets.
-        """
-        moved = moved or MigrationReport()
-        await self._admin.balance(report, moved, fewer_copies)
-        return moved
 
     # --- fops: entries; changes run in the graph's tasks, so they complete even if the caller is cancelled ------------
 

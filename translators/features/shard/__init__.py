@@ -6,9 +6,6 @@ sizes       the xattrs that hold a file's block size and total size
 removal     deleting the blocks of a file whose last link is gone
 """
 
-from volgraph.translators.common.cluster import BLOCK_DIRECTORY
-
 from .shard import Shard
-from .sizes import has_more_blocks
 
-__all__ = ["BLOCK_DIRECTORY", "Shard", "has_more_blocks"]
+__all__ = ["Shard"]

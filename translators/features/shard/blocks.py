@@ -19,12 +19,13 @@ from volgraph.graph import (
     Translator,
     Written,
     Xdata,
+    read_in_full,
     started,
+    write_in_full,
 )
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.features import LISTING_BYTES, MESSAGE_BYTES
 from volgraph.graph.fops import stamp_of
-from volgraph.graph.helpers import read_in_full, write_in_full
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.status import Remedy, refusal
 from volgraph.graph.xdata import SYNC_DIR_ONLY_KEY

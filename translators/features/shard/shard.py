@@ -58,6 +58,7 @@ from volgraph.graph import (
     fail,
     host,
     option,
+    read_in_full,
     started,
 )
 from volgraph.graph import options as kinds
@@ -65,7 +66,7 @@ from volgraph.graph.errors import ABSENT
 from volgraph.graph.features import MESSAGE_BYTES, Features, HintedLoc, lookup_path
 from volgraph.graph.fops import Stamp, stamped
 from volgraph.graph.graph import children_first
-from volgraph.graph.helpers import ChangeSource, read_in_full
+from volgraph.graph.helpers import ChangeSource
 from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
 from volgraph.graph.options import Converted
 from volgraph.graph.xdata import APPEND_KEY, CONTENT_KEY, DRIFT_KEY

@@ -21,13 +21,14 @@ from volgraph.graph import (
     Loc,
     Translator,
     children_first,
+    read_in_full,
+    write_in_full,
 )
-from volgraph.graph.helpers import read_in_full, write_in_full
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.xdata import CHANGED, DRIFT_KEY, OUT_OF_BAND, UNCHANGED
 from volgraph.translators.storage.memory import PAGE, Memory
 
-from .harness import Chapter, FopBench, Refusal, at, half_written, holds, same
+from .harness import LARGE, Chapter, FopBench, Refusal, at, half_written, holds, same
 
 log = get_logger()
 
@@ -80,17 +81,17 @@ async def write_changes_only_its_byte_range(bench: FopBench) -> None:
 async def large_unaligned_writes_read_back_intact(bench: FopBench) -> None:
     """A read or write of this size may be short, provided that `end` or `count` reports it."""
     fd = await bench.created()
-    for offset in range(0, len(bench.large), 70_001):
-        piece = bench.large[offset : offset + 70_001]
+    for offset in range(0, len(LARGE), 70_001):
+        piece = LARGE[offset : offset + 70_001]
         await write_in_full(bench.top, bench.call(), fd, piece, offset)
         size = (await bench.top.fstat(bench.call(), fd)).iatt.size
         same(size, offset + len(piece), "size after writev reported the bytes as written")
     found = await read(bench, fd)
-    same(len(found), len(bench.large), "bytes read until readv sets `end` or returns nothing")
-    if found != bench.large:
-        first = next(place for place, byte in enumerate(found) if byte != bench.large[place])
-        same(found[first : first + 8], bench.large[first : first + 8], f"contents at {first}")
-    same(await read(bench, fd, 8192, 4095), bench.large[4095 : 4095 + 8192], "a piece across pages")
+    same(len(found), len(LARGE), "bytes read until readv sets `end` or returns nothing")
+    if found != LARGE:
+        first = next(place for place, byte in enumerate(found) if byte != LARGE[place])
+        same(found[first : first + 8], LARGE[first : first + 8], f"contents at {first}")
+    same(await read(bench, fd, 8192, 4095), LARGE[4095 : 4095 + 8192], "a piece across pages")
 
 
 @contents()
@@ -103,10 +104,10 @@ async def write_to_full_disk_is_stored_or_fails(bench: FopBench) -> None:
         brick.size_limit = max(1, brick.store.pages) * PAGE
     acknowledged = b""
     try:
-        count = (await bench.top.writev(bench.call(), fd, bench.large, len(DIGITS))).count
+        count = (await bench.top.writev(bench.call(), fd, LARGE, len(DIGITS))).count
         await bench.top.fsync(bench.call(), fd, 0)
         await bench.top.flush(bench.call(), fd)
-        acknowledged = bench.large[:count]
+        acknowledged = LARGE[:count]
     except OSError as error:
         log_ignored(log, error)
     for brick, limit in limits.items():
@@ -600,10 +601,10 @@ async def short_brick_write_is_completed_or_reported(bench: FopBench) -> None:
     fd = await bench.created()
     acknowledged = b""
     with bench.disks.failing(writev=half_written):
-        await write_in_full(bench.top, bench.call(), fd, bench.large[:10_000], 0)
+        await write_in_full(bench.top, bench.call(), fd, LARGE[:10_000], 0)
         await bench.top.fsync(bench.call(), fd, 0)
         await bench.top.flush(bench.call(), fd)
-        acknowledged = bench.large[:10_000]
+        acknowledged = LARGE[:10_000]
     if acknowledged:
         problem = f"the disks reported a short write, but writev counted all {len(acknowledged)} bytes"
         holds(await bench.contents(fd.gfid) == acknowledged, f"{problem}: they cannot be read")

@@ -8,16 +8,15 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
 
-from volgraph.graph import Capability, Data, Fd, Graph, Loc, children_first
+from volgraph.graph import Capability, Data, Fd, Graph, Loc, children_first, write_in_full
 from volgraph.graph.errors import DAMAGED
-from volgraph.graph.helpers import write_in_full
 from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.translators.base.path_store import Objects, PathStore, StoreError, direct_access
 from volgraph.translators.storage.memory import Memory
 
 from ..restart import rebuilt
 from .contents import DIGITS, read
-from .harness import DATA_FOPS, Broken, Chapter, Fop, FopBench, NotApplicable, holds, reply_lost, same
+from .harness import DATA_FOPS, LARGE, Broken, Chapter, Fop, FopBench, NotApplicable, holds, reply_lost, same
 from .replicas import error_of
 
 log = get_logger()
@@ -184,7 +183,7 @@ async def undecodable_data_is_ebadmsg_or_euclean(bench: FopBench) -> None:
     if any(each.exclusive for each in children_first(bench.top)):
         raise NotApplicable("a mirror in the stack handles damage itself")
     for position in (0, 20, 100, -1):
-        fd = await bench.opened(await bench.file(b"file%d" % position, bench.large[:3000]), os.O_RDONLY)
+        fd = await bench.opened(await bench.file(b"file%d" % position, LARGE[:3000]), os.O_RDONLY)
         with bench.disks.failing(readv=partial(_flip, position)):
             error = await error_of(read(bench, fd))
             holds(error is None or error.errno in DAMAGED, f"readv of a damaged file raised {error!r}")
@@ -234,7 +233,7 @@ async def path_store_behaves_like_dictionary(bench: FopBench) -> None:
             else:
                 model[path] = path.encode()
         holds(model.keys() <= {*await objects.list("")}, "list('') does not return every object by its full path")
-        for data in (bench.large, b"\0short \0", b""):
+        for data in (LARGE, b"\0short \0", b""):
             await objects.put("t/a_1", data)
             model["t/a_1"] = data
             await _compare(objects, model, model, f"after a put of {len(data)} bytes at 't/a_1'")

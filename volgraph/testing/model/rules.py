@@ -18,7 +18,7 @@ import attrs
 from volgraph.graph import host
 
 from .._common import refusal_hints
-from ..payloads import PERIOD, as_source, excerpts, payload
+from ..payloads import as_source, excerpts
 from .reference import SEEKS, PlainDirectory, Seen
 from .steps import OPERATIONS, Step
 from .subject import Listing, StackedDirectory
@@ -233,8 +233,6 @@ def _short(value: Any) -> str:
             return " + ".join(f"{byte!r} * {times}" for byte, times in runs)
         if (source := as_source(value)).startswith("payload"):
             return f"testing.{source}"
-        if (start := (PERIOD * 2).upper().find(value[:200])) >= 0 and value == payload(len(value), start).upper():
-            return f"testing.payload({len(value)}, {start}).upper()"
     if isinstance(value, str) and len(value) > 40 and value == value[:5] + value[5] * (len(value) - 5):
         return f"{value[:5]!r} + {value[5]!r} * {len(value) - 5}"
     return repr(value)

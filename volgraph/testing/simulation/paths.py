@@ -159,7 +159,7 @@ READ_BYTES = 1 << 16
 RECORDS_MAX = 64
 """One read returns at least this many appended records."""
 UNDECLARED = (b"f", b"z")
-"""These names are created as by an older client, which does not declare that the gfid is fresh."""
+"""These names are created without declaring that the gfid is fresh, as a plugin or GlusterFS client may."""
 
 
 class PathWorker:

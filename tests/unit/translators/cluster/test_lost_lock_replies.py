@@ -9,6 +9,7 @@ from typing import Any
 import anyio
 import pytest
 
+from tests.support.cluster import pool_admin
 from tests.support.cluster.distribute_bench import distributed
 from tests.support.cluster.unify_bench import Bench, Disks, FaultPlan, FaultyBrick, error_of, unified
 from volgraph.testing.runtime.loop import run
@@ -43,11 +44,11 @@ async def take_every_kind_of_lock(bench: Bench) -> list[int | None]:
     errors = [
         await error_of(bench.write("a", b"A")),
         await error_of(bench.rename("a", "b")),
-        await error_of(bench.top.drain("c0")),
-        await error_of(bench.top.undo_drain("c0")),
-        await error_of(bench.top.drain("c1")),
+        await error_of(pool_admin.drain(bench.top, "c0")),
+        await error_of(pool_admin.undo_drain(bench.top, "c0")),
+        await error_of(pool_admin.drain(bench.top, "c1")),
         await error_of(bench.read("b")),
-        await error_of(bench.top.undo_drain("c1")),
+        await error_of(pool_admin.undo_drain(bench.top, "c1")),
     ]
     await anyio.sleep(FIRST_SECONDS + 1)  # the generation number advances
     return errors
@@ -62,7 +63,7 @@ def test_unify_releases_lock_whose_reply_is_lost(shared: bool) -> None:
                 plan.armed = False
                 leases = [int(bench.top.members.leases.has(child)) for child in bench.children]
                 assert locks_held(bench.namespace, *bench.children) == [0, *leases], plan.at
-                await bench.top.undo_drain("c1")  # in case that was the step that failed
+                await pool_admin.undo_drain(bench.top, "c1")  # in case that was the step that failed
                 assert not any(await take_every_kind_of_lock(bench)), plan.at
 
     assert lose_each_reply(scenario, shared) > 20

@@ -175,9 +175,6 @@ class Renaming(Translator):
     async def lookup(self, call, loc):
         return await self.child.lookup(call, at(loc.name.upper(), loc.parent) if loc.name else loc)
 
-    def features(self, inherited):
-        return inherited
-
 
 @pytest.mark.parametrize(
     "layer", [Translator, DelayGen, ErrorGen, Exchange, FaultInjector, Framed, Gate, IoStats, ReadOnly, Trace, Utime]

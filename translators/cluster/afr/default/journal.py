@@ -174,7 +174,7 @@ async def _is_unedited(
 ) -> bool:
     """Return whether a replica holds the journaled object without an out-of-band edit.
 
-    The comparison of size and mtime needs no round trip, and also covers unstamped files, older servers and GlusterFS.
+    The comparison of size and mtime needs no round trip, and also covers unstamped files and GlusterFS.
     Callers that need to know which version a replica holds must use that comparison alone.
     """
     return await afr.clocks.is_still(child, iatt, pre_image) or await is_stamped(

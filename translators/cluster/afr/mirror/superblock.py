@@ -495,9 +495,9 @@ FIELDS = (
     Field("scrub_cursor", f".compared{ID_SUFFIX}", bytes, bytes),
     Field("conflict_copies", f".versions{ID_SUFFIX}", _decode_conflict_copies, _encode_conflict_copies),
     Field("replica_rules", f".wanted{ID_SUFFIX}", _decode_rules, lambda rules: host.fsencode("\0".join(rules))),
-    # With `ID_SUFFIX`, earlier releases would take this key for the identity of another mirror.
+    # Stored without `ID_SUFFIX`, so that it is never taken for the identity of another mirror.
     Field("leaves", f".leaves{GENERATION_SUFFIX}", _decode_leaves, _encode_leaves),
-    # No release compares or heals a key with this prefix. A probe gets it with the list of all xattrs.
+    # A key with this prefix is never compared or healed. A probe gets it with the list of all xattrs.
     Field("grant", "", Grant.decode, Grant.encode, prefix="trusted.glusterfs.volgraph-grant."),
 )
 PROBED = tuple(each.name for each in FIELDS if each.probed)

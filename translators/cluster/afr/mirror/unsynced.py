@@ -91,7 +91,7 @@ class UnsyncedWrites:
 
     @property
     def sees_all_losses(self) -> bool:
-        """Whether every replica has a verifier, unlike GlusterFS and the servers of earlier releases."""
+        """Whether every replica has a verifier, which a GlusterFS brick lacks."""
         return all(self._verifiers.values())
 
     def verifiers(self, children: Collection[int]) -> bytes:

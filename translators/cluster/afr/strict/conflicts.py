@@ -16,10 +16,9 @@ from contextlib import suppress
 from functools import partial
 from itertools import chain
 
-from volgraph.graph import Fd, Gfid, Iatt, Loc, NewAttributes, fail, host
+from volgraph.graph import Fd, Gfid, Iatt, Loc, NewAttributes, fail, host, read_in_full
 from volgraph.graph.errors import DAMAGED, ReplicasDiffer
 from volgraph.graph.healing import Resolution
-from volgraph.graph.helpers import read_in_full
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.sparse import next_data, write_sparse
 from volgraph.translators.common.cluster import BLOCKS_TAG, range_checksums

@@ -35,8 +35,9 @@ from volgraph.graph import (
     LockType,
     Translator,
     fail,
+    read_in_full,
 )
-from volgraph.graph.helpers import attributes_to_copy, copy_attributes, entries_of, read_in_full
+from volgraph.graph.helpers import attributes_to_copy, copy_attributes, entries_of
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.sparse import PIECE_BYTES, ZERO_PAGE, copy_sparse, for_each_piece, next_data, write_sparse
 from volgraph.graph.status import Remedy, refusal

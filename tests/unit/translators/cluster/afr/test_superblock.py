@@ -1,4 +1,4 @@
-"""The bytes of each root key. Released versions read and write the same ones, so they must never change."""
+"""The bytes of each root key. They are a stored format, so they must never change."""
 
 import random
 

@@ -8,6 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from tests.support.cluster import pool_admin
 from tests.support.cluster.unify_bench import (
     POPULATED_TREE,
     Bench,
@@ -164,7 +165,7 @@ async def test_identical_duplicate_is_removed_and_differing_one_is_reported() ->
         assert await run_check(bench, keep="c1", below=b"/d/on0") == []
         assert await bench.read("d/on0") == b"differs"
         assert await run_check(bench) == []
-        assert bench.top.health == "up"
+        assert diagnose(bench.top) == []
         assert placement_violations(disks) == []
 
 
@@ -262,7 +263,7 @@ async def test_namespace_rebuild_reports_empty_disks_as_possibly_unmounted() -> 
     async with unified(disks=disks) as bench:
         assert await bench.tree() == {"film": b"1"}
         assert bench.top.members.quarantined == {"c1": Quarantine(Cause.BLANK)}
-        await bench.top.accept("c1")
+        await pool_admin.accept(bench.top, "c1")
         await run_check(bench, adopt=True)
         assert await bench.tree() == {"film": b"1", "song": b"2"}
 

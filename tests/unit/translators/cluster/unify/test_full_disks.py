@@ -6,6 +6,7 @@ import attrs
 import pytest
 
 import volgraph
+from tests.support.cluster import pool_admin
 from tests.support.cluster.unify_bench import Bench, FaultyBrick, error_of, placement_violations, unified
 from volgraph.graph import fail
 from volgraph.graph.admin import Checkable, find
@@ -66,9 +67,9 @@ async def test_disk_too_full_for_mkdir_reports_enospc_and_can_drain() -> None:
     pool = Unify("pool", disks, namespace=Memory("names"))
     async with volgraph.open(pool) as vol:
         await vol.mkdir("/old")
-        await pool.drain("b")
+        await pool_admin.drain(pool, "b")
         await vol.write_bytes("/old/on-a", b"text")
-        await pool.undo_drain("b")
+        await pool_admin.undo_drain(pool, "b")
         disks[0].mkdir = lambda *args: _enospc()
         disks[0].statfs = lambda *args: _all_used(disks[1], *args)
         await vol.mkdir("/new")
@@ -76,7 +77,7 @@ async def test_disk_too_full_for_mkdir_reports_enospc_and_can_drain() -> None:
             assert await error_of(change("/old/on-a", "/new/on-a")) == errno.ENOSPC
         await vol.rename("/old", "/new/old")
         assert [each.kind for each in await find(pool, Checkable).check()] == ["failed"]
-        assert not (await pool.drain("a")).left
+        assert not (await pool_admin.drain(pool, "a")).left
         assert await vol.read_bytes("/new/old/on-a") == b"text"
 
 

@@ -15,6 +15,7 @@ import anyio
 import pytest
 
 import volgraph
+from tests.support.cluster import pool_admin
 from tests.support.cluster.unify_bench import Disks, FaultPlan, error_of, unified
 from tests.support.status import findings
 from volgraph import Translator, Volume
@@ -291,7 +292,7 @@ async def test_stale_copy_under_old_name_is_adopted_as_separate_file(tmp_path: P
     current = b"second" if edited else b"first"
     async with volgraph.open(spec := pool(tmp_path)) as vol:
         await vol.rename("scan.b", "final.a")
-        assert (await spec.balance()).files == 1
+        assert (await pool_admin.balance(spec)).files == 1
         await vol.write_bytes("final.a", current)
     swap(tmp_path, "b")
     before = (tmp_path / "b/scan.b").stat()
@@ -318,8 +319,8 @@ async def test_resolving_duplicate_applies_to_all_its_hard_links(tmp_path: Path,
     backup(tmp_path, "b")
     async with volgraph.open(spec := Unify("pool", pool(tmp_path).children, namespace=brick(tmp_path, "names"))) as vol:
         await vol.link(old, link)
-        await spec.drain("b")
-        await spec.undo_drain("b")
+        await pool_admin.drain(spec, "b")
+        await pool_admin.undo_drain(spec, "b")
         await vol.write_bytes(old, b"second")
     swap(tmp_path, "b")
     async with volgraph.open(pool(tmp_path)) as vol:
@@ -428,7 +429,7 @@ async def duplicate_and_lose_namespace(
         await vol.rename("x.a", "x.b")
     backup(root, "a")
     async with volgraph.open(spec := pool(root)) as vol:
-        await spec.balance()
+        await pool_admin.balance(spec)
         await change(vol)
     swap(root, "a")
     async with volgraph.open(pool(root)) as vol:

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.cluster import pool_admin
 from tests.support.cluster.unify_bench import Bench, Disks, error_of, placement_violations, unified
 from volgraph.graph import ROOT_LOC, State, Translator
 from volgraph.translators.cluster.unify.membership import IdComparison, compare_ids
@@ -95,13 +96,13 @@ async def test_accepted_blank_disk_gets_directories_and_supersedes_old_one() -> 
     await populate(disks)
     old, disks.children[1] = disks.children[1], MemoryStore()
     async with unified(disks=disks) as bench:
-        await bench.top.accept("c1")
+        await pool_admin.accept(bench.top, "c1")
         await bench.find("d")
         assert list(disks.children[1].image()) == ["/", "/d"]
     disks.children[1] = old
     async with unified(disks=disks) as bench:
         assert await quarantined(bench) == {"c1": REPLACED}
-        await bench.top.accept("c1")
+        await pool_admin.accept(bench.top, "c1")
         assert await bench.read("on1") == b"on1"
 
 

@@ -10,6 +10,7 @@ from contextlib import suppress
 import anyio
 import pytest
 
+from tests.support.cluster import pool_admin
 from tests.support.cluster.unify_bench import Bench, Disks, FaultPlan, clients, error_of, placement_violations, unified
 from volgraph.graph import Fd, Flock, Loc, LockCommand, LockType, NewAttributes, host
 from volgraph.graph.admin import Unmoved
@@ -65,12 +66,12 @@ async def fail_at_every(step: int, fate: str) -> None:
             await bench.refresh_members()
             plan.at, plan.fate, plan.armed = at, fate, True
             with suppress(OSError):
-                await bench.top.drain("c0")
+                await pool_admin.drain(bench.top, "c0")
             injected, plan.armed = len(plan.seen) > at, False
         async with unified(disks=disks) as bench:
             assert await bench.tree() == wanted, at
             await bench.write("f", b"new")
-            moved = await bench.top.drain("c0")
+            moved = await pool_admin.drain(bench.top, "c0")
             assert moved.left == [], at
             assert await bench.tree() == {**wanted, "f": b"new"}, at
         assert placement_violations(disks) == [], at
@@ -87,7 +88,7 @@ async def test_migration_preserves_mode_owner_times_and_xattrs() -> None:
         new = NewAttributes(mode=0o4750, uid=7, gid=8, atime_ns=5_000_000_001, mtime_ns=6_000_000_001)
         await bench.top.setattr(bench.call, loc, new)
         before = await bench.find("f")
-        await bench.top.drain("c0")
+        await pool_admin.drain(bench.top, "c0")
         after = await bench.find("f")
         assert bench.holders("f") == [1]
         assert (after.mode, after.uid, after.gid) == (stat.S_IFREG | 0o4750, 7, 8)
@@ -101,7 +102,7 @@ async def test_migration_preserves_contents_and_holes_of_sparse_file() -> None:
         fd = await bench.create("f")
         for offset in (0, 5 << 20):
             await bench.top.writev(bench.call, fd, b"data", offset)
-        await bench.top.drain("c0")
+        await pool_admin.drain(bench.top, "c0")
         assert await bench.read("f") == b"data" + bytes((5 << 20) - 4) + b"data"
         assert bench.disks.children[1].pages < 600
 
@@ -135,12 +136,12 @@ async def test_locked_file_is_not_migrated_until_unlocked() -> None:
     async with unified(2) as bench:
         fd = await bench.create("f")
         await bench.top.lk(bench.call, fd, LockCommand.SET, Flock(LockType.WRITE, 0, 10))
-        moved = await bench.top.drain("c0")
+        moved = await pool_admin.drain(bench.top, "c0")
         assert [each.path for each in moved.left] == [b"/f"]
         assert "locked" in moved.left[0].why
         assert bench.holders("f") == [0]
         await bench.top.lk(bench.call, fd, LockCommand.SET, Flock(LockType.UNLOCK, 0, 10))
-        assert (await bench.top.drain("c0")).left == []
+        assert (await pool_admin.drain(bench.top, "c0")).left == []
         assert bench.holders("f") == [1]
 
 
@@ -160,7 +161,7 @@ async def test_lock_waiter_does_not_block_drain_and_stays_exclusive() -> None:
 
             group.start_soon(wait)
             with anyio.fail_after(20):
-                moved = await mover.top.drain(f"c{mover.holders('f')[0]}")
+                moved = await pool_admin.drain(mover.top, f"c{mover.holders('f')[0]}")
                 assert "locked" in moved.left[0].why
             await first.top.lk(first.call, fds[0], LockCommand.SET, Flock(LockType.UNLOCK))
         assert await error_of(first.top.lk(first.call, fds[0], LockCommand.SET, whole)) == errno.EAGAIN
@@ -171,7 +172,7 @@ async def test_fd_gives_estale_after_other_client_migrates_and_unlinks() -> None
     async with clients(2, 1, disks) as (client, mover):
         fd = await client.create("f")
         await client.top.writev(client.call, fd, b"old", 0)
-        await mover.top.drain(f"c{client.holders('f')[0]}")
+        await pool_admin.drain(mover.top, f"c{client.holders('f')[0]}")
         await mover.write("f", b"new")
         await mover.unlink("f")
         assert await error_of(client.top.readv(client.call, fd, 10, 0)) == errno.ESTALE
@@ -180,7 +181,7 @@ async def test_fd_gives_estale_after_other_client_migrates_and_unlinks() -> None
 async def test_migrated_open_file_stays_usable_after_own_unlink() -> None:
     async with unified(2) as bench:
         fd = await bench.create("f")
-        await bench.top.drain("c0")
+        await pool_admin.drain(bench.top, "c0")
         await bench.unlink("f")
         await bench.top.writev(bench.call, fd, b"more", 0)
         assert bytes((await bench.top.readv(bench.call, fd, 10, 0)).data) == b"more"
@@ -200,11 +201,11 @@ async def test_drain_picks_disk_with_space_or_reports_enospc() -> None:
         await bench.write("big", b"x" * 5 * PAGE)
         leave_free(bench, 1, 2)
         leave_free(bench, 2, 8)
-        assert (await bench.top.drain("c0")).left == []
+        assert (await pool_admin.drain(bench.top, "c0")).left == []
         assert bench.holders("big") == [2]
-        await bench.top.undo_drain("c0")
+        await pool_admin.undo_drain(bench.top, "c0")
         leave_free(bench, 0, 2)
-        moved = await bench.top.drain("c2")
+        moved = await pool_admin.drain(bench.top, "c2")
         assert [(each.path, each.why) for each in moved.left] == [(b"/big", host.strerror(errno.ENOSPC))]
         assert await bench.tree() == {"big": b"x" * 5 * PAGE}
     assert placement_violations(bench.disks) == []
@@ -215,9 +216,9 @@ async def test_drain_skips_offline_target_and_requires_online_source() -> None:
         for number in range(3):
             await bench.write(f"{number}", b"x")
         bench.children[1].go_down()
-        assert (await bench.top.drain("c0")).left == []
+        assert (await pool_admin.drain(bench.top, "c0")).left == []
         assert bench.holders("0") == [2]
-        assert await error_of(bench.top.drain("c1")) == errno.ENOTCONN
+        assert await error_of(pool_admin.drain(bench.top, "c1")) == errno.ENOTCONN
         bench.children[1].come_up()
         assert await bench.tree() == {"0": b"x", "1": b"x", "2": b"x"}
 
@@ -225,12 +226,12 @@ async def test_drain_skips_offline_target_and_requires_online_source() -> None:
 async def test_drained_disk_gets_no_new_files_until_undone() -> None:
     disks = Disks.blank(2)
     async with unified(disks=disks) as bench:
-        await bench.top.drain("c0")
+        await pool_admin.drain(bench.top, "c0")
     async with unified(disks=disks) as bench:
         for number in range(4):
             await bench.write(f"{number}", b"")
             assert bench.holders(f"{number}") == [1]
-        await bench.top.undo_drain("c0")
+        await pool_admin.undo_drain(bench.top, "c0")
         await bench.write("x", b"")
         await bench.write("y", b"")
         assert sorted(bench.holders("x") + bench.holders("y")) == [0, 1]
@@ -249,7 +250,7 @@ async def test_drain_migrates_files_without_location_records() -> None:
             for key in [key for key in inode.xattrs if key.startswith("trusted.volgraph.")]:
                 del inode.xattrs[key]
     async with unified(disks=disks) as bench:
-        assert (await bench.top.drain("c0")).left == []
+        assert (await pool_admin.drain(bench.top, "c0")).left == []
         assert await bench.tree() == wanted
     assert placement_violations(disks) == []
 
@@ -262,7 +263,7 @@ async def test_stale_duplicate_on_drained_disk_does_not_replace_file() -> None:
         fd = Fd()
         await bench.children[1].create(call, await bench.loc("f"), os.O_RDWR, 0o644, 0, fd)
         await bench.children[1].writev(call, Fd(gfid), b"wrong", 0)
-        moved = await bench.top.drain("c1")
+        moved = await pool_admin.drain(bench.top, "c1")
         assert moved.left == [Unmoved(b"/f", ON_TWO_DISKS)]
         assert await bench.read("f") == b"right"
 
@@ -272,7 +273,7 @@ async def test_drain_reports_stray_file_as_unmoved() -> None:
         await bench.mkdir("d")
         call = bench.call.with_xdata({"gfid-req": bench.graph.seams.new_gfid()})
         await bench.children[0].mknod(call, await bench.loc("stray"), stat.S_IFREG | 0o644, 0, 0)
-        assert (await bench.top.drain("c0")).left == [
+        assert (await pool_admin.drain(bench.top, "c0")).left == [
             Unmoved(b"/stray", "it is not in the namespace; run volgraph adopt to add it")
         ]
 
@@ -290,8 +291,8 @@ async def test_balance_equalizes_disk_usage() -> None:
         for child in bench.children:
             assert isinstance(child.child, Memory)
             child.child.size_limit = 40 * PAGE
-        assert (await bench.top.balance()).files in range(7, 12)
-        assert (await bench.top.balance()).files == 0
+        assert (await pool_admin.balance(bench.top)).files in range(7, 12)
+        assert (await pool_admin.balance(bench.top)).files == 0
         assert len(await bench.tree()) == 20
     assert placement_violations(disks) == []
 
@@ -302,7 +303,7 @@ async def test_balance_sends_files_to_the_disks_of_their_pattern() -> None:
         for name in ("a.jpg", "b.txt", "c.jpg", "d.txt", "e.txt", "f.jpg"):
             await bench.write(name, b"")
     async with unified(disks=disks, scheduler="switch", cases="*.jpg:c1") as bench:
-        assert (await bench.top.balance()).left == []
+        assert (await pool_admin.balance(bench.top)).left == []
         assert {name: bench.holders(name) for name in await bench.tree()} == {
             name: [1 if name.endswith("jpg") else 0] for name in await bench.tree()
         }

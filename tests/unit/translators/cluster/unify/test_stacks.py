@@ -10,6 +10,7 @@ import anyio
 import pytest
 
 import volgraph
+from tests.support.cluster import pool_admin
 from tests.support.cluster.path_fops import PathFops
 from tests.support.cluster.unify_bench import Disks, FaultyBrick, RemoteFaultyBrick, placement_violations
 from volgraph.graph import Flock, Graph, LockCommand, LockType, Translator
@@ -253,8 +254,8 @@ async def test_drain_above_or_below_mirror_keeps_concurrent_writes(
             group.start_soon(write)
             moved = 0
             for child in (*unify.children, unify.children[0]):
-                moved += (await unify.drain(child.name)).files
-                await unify.undo_drain(child.name)
+                moved += (await pool_admin.drain(unify, child.name)).files
+                await pool_admin.undo_drain(unify, child.name)
             over.set()
         assert moved >= 3
         whole = b"".join(b"%07d\n" % number for number in range(written))

@@ -1,6 +1,6 @@
 """Turns among the healers of different clients, so that a backlog is healed once.
 
-A turn only saves work. Each heal still locks its objects, so overlapping healers, such as earlier releases, are safe.
+A turn only saves work. Each heal still locks its objects, so overlapping healers are safe.
 
 - The turn is a try-lock on the root of the first online replica. Its byte range is the next `LEASE_SECONDS` of wall
   time, and the holder keeps moving it. So the lock of a silent client stops conflicting, on any server.

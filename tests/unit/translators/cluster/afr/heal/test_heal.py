@@ -11,6 +11,7 @@ import volgraph
 from tests.proofs.mutants.clients import MirrorClient, mirror_clients
 from tests.support.cases import nightly_except
 from tests.support.cluster.bench import Bench, afr_of, heal_and_check, mirror
+from tests.support.status import messages
 from volgraph.graph import Loc, NewAttributes, fail
 from volgraph.testing.runtime.loop import BACKENDS, run
 from volgraph.testing.sweeps.injection import REPLY_LOST, Fate, FaultInjector, Phase, Where, failing
@@ -162,17 +163,17 @@ def test_background_healer_reports_error_and_retries_with_backoff(failing_fop: s
     async def main() -> None:
         async with mirror_clients(2, self_heal_daemon=True) as (one,):
             await reconnect_with_failing_source(one, failing_fop)
-            assert one.afr.health == "up, the healer failed: Input/output error"
+            assert messages(one.afr) == ["the healer failed: Input/output error"]
             await anyio.sleep(10 * PAUSE_SECONDS_MAX)
             assert 10 <= one.connections[0].seen.count(failing_fop) <= 30, "the healer must retry, with backoff"
-            assert one.afr.health == "up, the healer failed: Input/output error"
+            assert messages(one.afr) == ["the healer failed: Input/output error"]
 
             one.connections[0].refuses.clear()
             await anyio.sleep(PAUSE_SECONDS_MAX + 1)
 
             assert one.alike
             assert not one.marked
-            assert one.afr.health == "up"
+            assert messages(one.afr) == []
             assert one.afr.healer.pause == PAUSE_SECONDS
 
     run(main, seed=0, backend=backend)
@@ -190,7 +191,7 @@ def test_reconnect_triggers_immediate_heal_despite_backoff(backend: str) -> None
             await anyio.sleep(1)
 
             assert one.alike
-            assert one.afr.health == "up"
+            assert messages(one.afr) == []
 
     run(main, seed=0, backend=backend)
 

@@ -159,7 +159,7 @@ async def test_empty_mount_point_is_quarantined_and_deletes_nothing(empty: int, 
         assert bench.top.state is State.UP
         assert afr.replicas.up == {1 - empty}
         assert rejected(afr) == {f"b{empty}": Reject.BLANK}
-        assert afr.health.startswith(f"up, b{empty} kept out: ")
+        assert afr.state is State.UP
         assert f"accept SPEC b{empty}" in afr.kept_out[f"b{empty}"]
         await bench.write("d/g", b"goes on")
         report = await afr.heal(full=True)

@@ -21,6 +21,7 @@ from tests.support.cluster.stragglers import (
     heal_within_timeout,
     hold_replies,
 )
+from tests.support.status import messages
 from volgraph.graph import (
     ROOT_GFID,
     Fd,
@@ -113,7 +114,7 @@ async def test_replica_hanging_in_any_phase_is_fenced_then_healed(work: Work, fo
 
         assert set(afr.fencing.fenced) == {1}
         assert 1 not in afr.replicas.up
-        assert afr.health.startswith("up, replica b1 is fenced")
+        assert messages(afr)[0].startswith("replica b1 is fenced")
         if fop in MISSED or (fop.endswith("xattrop") and work is not write):
             assert all(
                 "trusted.afr.b1" in marks for number, marks in enumerate(bench.pending_counters()) if number != 1
@@ -125,7 +126,7 @@ async def test_replica_hanging_in_any_phase_is_fenced_then_healed(work: Work, fo
 
         gate.open()
         assert 1 in afr.replicas.up
-        assert afr.health == "up"
+        assert messages(afr) == []
         await heal_within_timeout(bench)
         name = "f" if "f" in await bench.names() else "g"
         assert await bench.read(name) == (b"new" if work is write else b"old")

@@ -11,6 +11,7 @@ import anyio
 import pytest
 
 from tests.support.cluster.bench import afr_of, heal_and_check, mirror
+from tests.support.status import messages
 from volgraph.graph import Gfid, State
 from volgraph.translators.cluster.afr.default.heal import inode, runner
 from volgraph.translators.cluster.afr.default.heal.context import HealContext
@@ -57,7 +58,7 @@ async def test_background_healer_continues_after_internal_error_and_retries(
         with anyio.fail_after(10):
             while not afr.healer.trouble:
                 await bench.graph.next_change()
-        assert f"the healer failed: {LINE}" in afr.health
+        assert f"the healer failed: {LINE}" in str(messages(afr))
         assert bench.bricks[1].image()["/g"].content == b"new" * 30_000
         assert await bench.read("f") == b"new" * 30_000
         assert afr.state is State.UP
@@ -114,7 +115,7 @@ async def test_internal_error_outside_any_object_fails_heal_with_eio(
             with pytest.raises(OSError, match=LINE) as caught:
                 await afr_of(bench).heal()
             assert caught.value.errno == errno.EIO
-            assert LINE in afr_of(bench).health
+            assert LINE in str(messages(afr_of(bench)))
         await heal_and_check(bench)
-        assert LINE not in afr_of(bench).health
+        assert LINE not in str(messages(afr_of(bench)))
     internal_errors.clear()
