@@ -387,7 +387,7 @@ def tombstone_id(gfid: Gfid) -> Gfid:
 def addressed_to(directory: Gfid, entry: MissedChange) -> MissedChange:
     """Redirect an xattrop entry to the journal of a removed directory, which no fop can address.
 
-    Older bricks ignore the entry, because its name is not valid.
+    GlusterFS bricks ignore the entry, because its name is not valid.
     """
     return attrs.evolve(entry, name=directory + PART + entry.name)
 

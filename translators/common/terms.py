@@ -6,8 +6,6 @@ A brick does this in one step with the read itself, so the mirror needs neither 
     TERMS_KEY       lookup, resolve    Each directory that is searched must be listed, and meet its condition. If not,
                                        a lookup gives ESTALE and `resolve` None. `resolve` returns `TermedIatt` objects.
     SUMMARIES_KEY   lookup             The value is a series of gfids. The reply has a `Summary` of each.
-
-Earlier releases ignore both keys, so `TERMS_KEY` goes only to an endpoint that `checks_terms`.
 """
 
 from __future__ import annotations

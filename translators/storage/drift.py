@@ -56,7 +56,7 @@ class Stamp(NamedTuple):
 class MirrorClients:
     """The clients of a brick that are mirrors. Any other client's write leaves no blame, so it counts as an edit.
 
-    A mirror identifies itself by using a `trusted.afr.*` key in a lookup or an xattrop, which every release does on
+    A mirror identifies itself by using a `trusted.afr.*` key in a lookup or an xattrop, which it does on
     each new connection before it writes. A mirror in the brick's own graph makes its lookups as the client `""` and
     forwards writes under the names of its callers, so once `""` is a mirror, every client is one unless it is
     marked `OUT_OF_BAND`.

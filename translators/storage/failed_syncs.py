@@ -46,7 +46,7 @@ class FailedSyncs:
     def confirm(self, call: Call, gfid: Gfid) -> None:
         """Conclude a mirror's successful sync. Raise an error if it proves nothing, because an earlier one has failed.
 
-        A healer gets EBADMSG, after which those of earlier releases empty the copy and fill it again.
+        A healer gets EBADMSG.
         """
         step = rewrite_step(call)
         if gfid not in self.files or step == Rewrite.CONTINUE:

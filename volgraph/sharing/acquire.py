@@ -128,11 +128,12 @@ async def claim_or_attach(graph: Graph, wait: float) -> Graph:
 
 
 async def attach(graph: Graph, busy: DiskBusy, seconds: float) -> Graph | None:
-    """Return a graph attached to the owner, or None if it is not listening yet. Raise EBUSY if it is unusable."""
+    """Return a graph attached to the owner, or None if it is not listening yet.
+
+    Raise EPROTONOSUPPORT if the owner has another protocol number, and EBUSY if it is unusable for another reason.
+    """
     host.require_linux(f"{busy.filename}; sharing local bricks", "export the volume with volgraph serve")
     refuse_own(graph, busy)
-    if busy.predates_sharing:
-        raise _refusal(busy, "it runs an earlier version of volgraph", "stop it, or share its volume by volgraph serve")
     if not busy.shares:
         return None
     from .client import FailoverClient
@@ -149,6 +150,8 @@ async def attach(graph: Graph, busy: DiskBusy, seconds: float) -> Graph | None:
     except OSError as error:
         if error.errno in (*NOT_LISTENING, errno.ENOTCONN):
             return None
+        if error.errno == errno.EPROTONOSUPPORT:
+            raise refusal(error.errno, f"{busy.filename}; {error.strerror}") from None
         raise
     if what := difference(described(exported_volume(graph.top)), there):
         refused = _refusal(busy, f"it uses another spec: {what}", "use the same spec, or stop that process")
@@ -243,5 +246,5 @@ async def wait_for_ownership(graph: Graph, wait: float, waits_for: Callable[[Dis
 async def _ask_successor_to_exit(graph: Graph) -> None:
     from .rpc import ask
 
-    with best_effort(log):  # the owner has just exited, or is an older version
+    with best_effort(log):  # the owner has just exited
         await ask(graph.seams, list(bricks_of(graph).values()), "make_way")

@@ -3,9 +3,7 @@
 import errno
 import json
 import os
-import re
 import socket
-import struct
 from collections.abc import Iterator
 from pathlib import Path
 from unittest import mock
@@ -23,6 +21,10 @@ from volgraph.graph.healing import Conflict, HealCode, NameChange, Version
 from volgraph.graph.runtime import processes
 from volgraph.graph.status import Remedy, remedies_of
 from volgraph.sharing.requests import REQUESTS
+from volgraph.sharing.rpc import ASK, PROGRAM, VERSION
+from volgraph.translators.common.protocol_number import PROTOCOL
+from volgraph.translators.protocol.wire import rpc
+from volgraph.translators.protocol.wire.xdr import Reader, Records
 
 SMALL_PARTS = "from volgraph.sharing import server; server.PART_BYTES = 7"
 
@@ -82,15 +84,53 @@ def test_owner_errors_propagate_to_client(spec: str, owner: ClientProcess) -> No
         assert ["a, b" in remedy.purpose for remedy in remedies_of(caught.value)] == [True]
 
 
+def exchange(directory: Path, request: bytes) -> dict:
+    """Send the body of a control request, and return the reply."""
+    call = rpc.plain_call(5, PROGRAM, VERSION, ASK, request, rpc.AUTH_NULL)
+    records, text = Records(), b""
+    with socket.socket(socket.AF_UNIX) as control:
+        control.settimeout(HANG_SECONDS)
+        control.connect(os.path.relpath(directory / "a/.glusterfs/volgraph.sock"))
+        control.sendall(call)
+        while data := control.recv(1 << 16):
+            for record in records.feed(data):
+                if rpc.parse_reply(reader := Reader(record))[1] != rpc.CALL:
+                    return json.loads(text + bytes(reader.rest()))
+                rpc.parse_call(reader := Reader(record))
+                text += bytes(reader.rest())
+    raise EOFError
+
+
+@pytest.mark.parametrize(
+    ("stated", "outdated"),
+    [({}, "the client"), ({"protocol": PROTOCOL + 1}, "the owner of the bricks")],
+    ids=["unnumbered", "later"],
+)
+def test_owner_runs_no_request_of_another_protocol(spec, owner, tmp_path, stated, outdated):
+    request = {**stated, "request": "heal", "arguments": {}}
+    code, message, _ = exchange(tmp_path, json.dumps(request).encode())["error"]
+
+    assert code == errno.EPROTONOSUPPORT
+    assert f"upgrade volgraph for {outdated}" in message
+    assert not (tmp_path / "b/0").exists()
+
+
+@pytest.mark.parametrize(("step", "outdated"), [(-1, "the owner of the bricks"), (1, "the client")])
+def test_client_refuses_an_owner_with_another_protocol(spec, step, outdated):
+    with (
+        client_process(spec, f"from volgraph.sharing import server; server.PROTOCOL += {step}"),
+        pytest.raises(OSError, match=f"in use by pid .* upgrade volgraph for {outdated}") as caught,
+    ):
+        volgraph.connect_sync(spec).close()
+
+    assert caught.value.errno == errno.EPROTONOSUPPORT
+
+
 def test_owner_survives_malformed_control_requests(spec: str, owner: ClientProcess, tmp_path: Path) -> None:
-    path = os.path.relpath(tmp_path / "a/.glusterfs/volgraph.sock")
-    for request in (b"", b"[]", b'{"question": "?"}', b'{"question": "heal", "arguments": {"x": 1}}', b"[" * 10000):
-        words = struct.pack(">IIIIIIIIII", 5, 0, 2, 0x766F6C67, 1, 1, 0, 0, 0, 0)
-        with socket.socket(socket.AF_UNIX) as control:
-            control.connect(path)
-            control.sendall(struct.pack(">I", 1 << 31 | len(words) + len(request)) + words + request)
-            control.settimeout(HANG_SECONDS)
-            assert control.recv(1 << 16), request
+    known = {"protocol": PROTOCOL}
+    requests = [{"protocol": "2"}, {**known, "request": "?"}, {**known, "request": "heal", "arguments": {"x": 1}}]
+    for request in (b"", b"[]", b"[" * 10000, *(json.dumps(each).encode() for each in requests)):
+        assert exchange(tmp_path, request)["error"][0] == errno.EPROTO
     assert owner.evaluate("vol.listdir('/')") == "['0', '1', '2', 'hello']"
 
 
@@ -117,18 +157,13 @@ def test_malformed_conflict_version_raises_eproto(version: list) -> None:
     assert caught.value.errno == errno.EPROTO
 
 
-def test_pool_remedies_encode_as_data_or_text_by_version() -> None:
+def test_pool_remedies_round_trip_through_json() -> None:
     remedies = (Remedy("if b is lost", ("volgraph", "forget", "{spec}", "b")),)
     findings = [Finding("failed", b"/", note="not checked", remedies=remedies)]
     moved = MigrationReport(left=[Unmoved(b"/", "stale", remedies)])
     for name, result in (("look_over", findings), ("balance", moved)):
         codec = REQUESTS[name].result
-        assert codec.decode(json.loads(json.dumps(codec.encoder(2)(result)))) == result
-
-    ((_, _, _, note),) = REQUESTS["look_over"].result.encoder(1)(findings)
-    ((_, why),) = REQUESTS["balance"].result.encoder(1)(moved)[-1]
-    assert re.search(r"volgraph forget \S+ b\b", note)
-    assert re.search(r"volgraph forget \S+ b\b", why)
+        assert codec.decode(json.loads(json.dumps(codec.encode(result)))) == result
 
 
 @pytest.mark.parametrize(("line", "stopped"), [(b"", False), (b"7 (a) T) S 1", False), (b"7 (a) T 1", True)])

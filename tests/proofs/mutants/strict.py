@@ -11,7 +11,7 @@ from functools import partial
 from unittest import mock
 
 from tests.proofs.mutants.detectors import Mutant
-from tests.support.simulation.schedules import failures, like_released_servers
+from tests.support.simulation.schedules import failures, without_plain_reads
 from volgraph.graph import ROOT_GFID, Loc
 from volgraph.translators.cluster.afr.strict import names, rules
 from volgraph.translators.cluster.afr.strict.changes import Change
@@ -182,7 +182,7 @@ STRICT = (
         "S08",
         "a read without a lock is not confirmed",
         returning(Reader, "confirm", True),
-        like_released_servers()(by_schedule(f"1 ab: read d/x, a~readv; {WRITE_ON_A}; bc: read d/x")),
+        without_plain_reads()(by_schedule(f"1 ab: read d/x, a~readv; {WRITE_ON_A}; bc: read d/x")),
     ),
     Mutant(
         "S09",

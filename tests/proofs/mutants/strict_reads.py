@@ -17,7 +17,7 @@ import attrs
 import volgraph
 from tests.proofs.mutants.detectors import Mutant, by_scenario, require
 from tests.proofs.mutants.strict import WRITE_ON_A, by_schedule, constant, returning, wrapping
-from tests.support.simulation.schedules import like_released_servers, run_schedule
+from tests.support.simulation.schedules import run_schedule
 from tests.support.simulation.silence import servers
 from tests.support.waiting import until
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Data, Entries, Loc, LookedUp, features
@@ -408,12 +408,6 @@ LOOKUPS = (
         by_schedule(
             f"{Y_UNLINKED_ON_B}; ab: list d, b~flag; 1 abc: lookup @d/y, a~lookup; {Y_UNLINKED_ON_A}; bc: list d"
         ),
-    ),
-    Mutant(
-        "SR24",
-        "conditions are sent to released servers, which ignore them",
-        returning(lookups, "checks_terms", True),
-        like_released_servers()(by_schedule(UNDONE_UNLINK)),
     ),
     Mutant(
         "SR25",

@@ -16,7 +16,6 @@ from volgraph.graph.features import features_of
 from volgraph.graph.xdata import CHECKED_CREATE_KEY
 from volgraph.testing import run
 from volgraph.translators import Afr, Client, Memory
-from volgraph.translators.protocol.wire import handshake
 
 LEAVES = ("n00", "n01", "n10", "n11")
 RECONNECT_SECONDS = 10
@@ -114,24 +113,6 @@ def test_feature_update_preserves_fds_and_locks_without_event(monkeypatch):
             node.release(fd)
 
     run(main, 1)
-
-
-def test_older_client_receives_no_feature_updates(monkeypatch):
-    callbacks, attach_options = [], Client._attach_options
-
-    def released_options(self):
-        return {key: value for key, value in attach_options(self).items() if key != handshake.UPDATES_KEY}
-
-    async def main():
-        async with new_site() as site, site.open(await site.tree("n", 2)) as volume:
-            assert fast_paths(volume.graph.top) == {"inline_contents"}
-            monkeypatch.setattr(Client, "called_back", lambda _, procedure, reader: callbacks.append(procedure))
-            disconnect(site, "n01")
-            await reconnect(site, "n01")
-
-    monkeypatch.setattr(Client, "_attach_options", released_options)
-    run(main, 1)
-    assert handshake.CHILD_UP not in callbacks
 
 
 def test_small_file_is_created_without_a_lookup(monkeypatch):

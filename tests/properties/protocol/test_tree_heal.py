@@ -23,7 +23,6 @@ from volgraph.graph.xdata import HEAL_KEY
 from volgraph.testing import FaultInjector, run
 from volgraph.translators import Afr, Memory
 from volgraph.translators.cluster.afr.mirror.listing import list_directory
-from volgraph.translators.protocol.wire.handshake import Limits
 
 ROOT = Call(pid=-1)
 
@@ -202,19 +201,6 @@ def test_heal_report_names_server_that_died_during_heal() -> None:
         tree.site.tasks.start_soon(kill)
         (item,) = (await tree.vol.heal(rate=4 << 10)).failed
         assert item.reason.startswith("behind n0 at n0:24007: not healed")
-
-    in_a_tree(test)
-
-
-def test_heal_falls_back_to_status_of_older_server(monkeypatch: pytest.MonkeyPatch) -> None:
-    as_options = Limits.as_options
-    monkeypatch.setattr(Limits, "as_options", lambda self: as_options(attrs.evolve(self, heals=None)))
-
-    async def test(tree: Tree) -> None:
-        assert (await tree.vol.heal()).clean
-        async with tree.without("n01"):
-            await tree.vol.write_bytes("/f", b"x")
-        assert any("n0 has 2 to be healed" in item.reason for item in (await tree.vol.heal()).pending)
 
     in_a_tree(test)
 

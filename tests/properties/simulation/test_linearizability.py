@@ -14,11 +14,11 @@ from tests.support.lock_free_reads import DEGRADED_KINDS, KINDS, counting_lock_f
 from tests.support.simulation.schedules import (
     draw_schedule,
     failures,
-    like_released_servers,
     recommended_mirror,
     run_schedule,
     strict_mirror,
     with_observer,
+    without_plain_reads,
 )
 from volgraph import testing
 from volgraph.graph import Removed, Translator
@@ -119,10 +119,10 @@ def test_random_interruption_schedules_stay_linearizable(replicas, seed):
 
 
 @pytest.mark.parametrize(("replicas", "seed"), cases(ci=[], nightly=[0, 1], soaked=50))
-def test_random_schedules_stay_linearizable_on_released_servers(replicas, seed):
+def test_random_schedules_stay_linearizable_without_plain_reads(replicas, seed):
     schedule = with_observer(draw_schedule(seed, replicas), seed, replicas)
 
-    with like_released_servers():
+    with without_plain_reads():
         assert not failure_report(run_schedule(schedule, seed)), schedule
 
 

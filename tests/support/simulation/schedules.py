@@ -48,7 +48,7 @@ from volgraph.translators.cluster.afr.strict.copying import Copier
 from volgraph.translators.cluster.afr.strict.healer import StrictHealer
 from volgraph.translators.cluster.afr.strict.rules import Record
 from volgraph.translators.common.parking import RECEIPT_KEY, RECORD_KEY, Request
-from volgraph.translators.storage.memory import Faults, Memory, MemoryStore, entry_ops, node
+from volgraph.translators.storage.memory import Faults, Memory, MemoryStore
 from volgraph.translators.storage.memory.store import Block, Names
 
 LINE_SECONDS = 4.0
@@ -76,15 +76,10 @@ def strict_mirror(replicas="abc", laggard_timeout=0.0, **options):
 
 
 @contextmanager
-def like_released_servers():
-    """Let the bricks ignore the keys of `common.terms`, and offer neither those nor `plain_reads`."""
+def without_plain_reads():
+    """Let the bricks offer no `plain_reads`, like those below a cipher."""
     features = Memory.features
-    with (
-        mock.patch.object(node.MemoryNode, "checks_terms", False),
-        mock.patch.object(Memory, "features", lambda self, inherited: features(self, inherited).without("plain_reads")),
-        mock.patch.object(entry_ops, "check_condition"),
-        mock.patch.object(node, "summarize", return_value=None),
-    ):
+    with mock.patch.object(Memory, "features", lambda self, below: features(self, below).without("plain_reads")):
         yield
 
 

@@ -31,6 +31,11 @@ if not host.IS_LINUX:
 in_both_modes = pytest.mark.parametrize("mode", [pytest.param("xattr", marks=needs_xattrs), "sidecar"])
 
 
+def condition(brick: Posix) -> list[str]:
+    """Return `up` or `down`, and then the code of each problem."""
+    return ["up" if brick.fault is None else "down", *(problem.code for problem in brick.diagnose())]
+
+
 _numbers = itertools.count(1)
 
 

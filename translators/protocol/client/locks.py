@@ -198,7 +198,7 @@ def _digest(client: str, owner: bytes) -> bytes:
 
 # --- warnings about long lock waits -----------------------------------------------------------------------------------
 # The protocol does not reveal who holds a lock, so a warning blames no one: it may be a healer, even in this process.
-# A server reports when a lock changes hands, unless it is GlusterFS or an earlier release.
+# A server reports when a lock changes hands, unless it is GlusterFS.
 #
 # Application (fcntl) locks are not watched, because an application may hold them for as long as it likes.
 

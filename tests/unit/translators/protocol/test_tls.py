@@ -127,8 +127,9 @@ async def test_tls_client_refuses_plaintext_server(authority: Authority) -> None
     async with serving({}) as server:
         secure = client(server, authority.options("client"), username="anna", password="secret")
         assert "during the TLS handshake" in await reason(secure)
-        assert "turn on transport.socket.ssl-enabled there" in secure.way_back
-        assert "off" not in secure.way_back
+        advice = " ".join(remedy.purpose for problem in secure.diagnose() for remedy in problem.remedies)
+        assert "turn on transport.socket.ssl-enabled there" in advice
+        assert "off" not in advice
         assert not server.clients
 
 

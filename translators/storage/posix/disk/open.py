@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import stat as mode_bits
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from volgraph.graph import ROOT_GFID, Gfid
 from volgraph.graph.logs import best_effort, get_logger, ignoring
@@ -23,6 +24,7 @@ from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import SPEC, Code, Remedy, cause_of, refusal
 from volgraph.translators.common.mountpoints import check_mounted
 from volgraph.translators.common.parking import PARKING_GFID
+from volgraph.translators.common.protocol_number import PROTOCOL
 from volgraph.translators.storage.base import RESERVED_IN_ROOT, VOLUME_ID_KEY
 
 from . import health, records
@@ -122,8 +124,12 @@ log = get_logger("posix")
 
 MODE_FILE = b"volgraph.metadata"
 """The file that records the brick's metadata mode: `xattr` or `sidecar`."""
-STRICT_WORD = " strict-1"
-"""Follows the metadata mode while the root may have a `ModeMarker`. Earlier releases refuse such a brick."""
+STRICT_WORD = f" strict-{PROTOCOL} (upgrade volgraph to open it)"
+"""Follows the metadata mode while the root may have a `ModeMarker`.
+
+Releases up to 0.6.0 wrote ` strict-1`. They refuse any other text and quote it, so it includes their next step.
+"""
+MODE_TEXT = re.compile(r"(?P<metadata>xattr|sidecar)(?: strict-(?P<protocol>[1-9][0-9]*).*)?", re.DOTALL)
 
 NO_SYMLINKS = frozenset((errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS))
 """The errors of file systems without symlinks."""
@@ -156,6 +162,7 @@ def open_brick(
     Besides `FileNotFoundError`, `NotADirectoryError` and EROFS, this raises:
 
     - EBUSY if the brick is in use.
+    - EPROTONOSUPPORT if a release with a higher protocol number has opened it.
     - EINVAL if its metadata mode conflicts with `metadata` (auto, xattr or sidecar) or is unsupported here, or if it
       belongs to a volume other than `volume_id`.
     - ENODATA if `volume_id` is given and the directory belongs to no volume.
@@ -220,6 +227,7 @@ def _open(
             assert isinstance(store, SidecarMetadata)
             adopt_copied_brick(brick, store)
         owner.begin(markers)
+        _raise_protocol(disk, fd, directory)
         _repair(brick)
         undo.pop_all()
         return brick
@@ -336,7 +344,7 @@ def _assemble_brick(
     sets_owners = can_keep_owners(CHOWN_CAPABILITIES) is not False
     brick = Brick(disk, root_fd, fd, device, owner, metadata, index, links, privileged, sets_owners)
     with suppress(FileNotFoundError):
-        brick.is_strict = _read_mode_file(disk, fd).endswith(STRICT_WORD)
+        brick.is_strict = _read_mode_file(disk, fd).protocol is not None
     return brick
 
 
@@ -395,7 +403,7 @@ def _check_symlinks(disk: Disk, directory: str, root_fd: int, fd: int) -> None:
     except OSError as error:
         if error.errno not in NO_SYMLINKS:
             raise
-        with best_effort(log):  # fails if an earlier version of volgraph left files in it
+        with best_effort(log):  # fails if there are files in it
             disk.rmdir(RESERVED_IN_ROOT, dir_fd=root_fd)
         raise _no_symlinks(disk, directory) from None
     disk.unlink(probe, dir_fd=fd)
@@ -543,6 +551,14 @@ def _store(disk: Disk, directory: str, mode: str, read_only: bool = False) -> In
 # --- metadata mode ----------------------------------------------------------------------------------------------------
 
 
+class StoredMode(NamedTuple):
+    """The contents of `MODE_FILE`."""
+
+    metadata: str
+    protocol: int | None
+    """The protocol number of a strict brick. None under the blame rules."""
+
+
 def _metadata_mode(disk: Disk, directory: str, root_fd: int, fd: int, wanted: str) -> str:
     """Determine, record and return the brick's metadata mode.
 
@@ -588,7 +604,7 @@ def _recorded_mode(disk: Disk, root_fd: int, fd: int) -> str:
     A brick created by GlusterFS has no record and uses `xattr`.
     """
     try:
-        mode = _read_mode_file(disk, fd).removesuffix(STRICT_WORD)
+        return _read_mode_file(disk, fd).metadata
     except FileNotFoundError:
         handle = handle_name(ROOT_GFID)
         with suppress(FileNotFoundError):
@@ -596,9 +612,6 @@ def _recorded_mode(disk: Disk, root_fd: int, fd: int) -> str:
             return "xattr"
         known = InodeMetadata(disk).get(ROOT_GFID, itself(root_fd), GFID_KEY)
         return "" if known is None else "xattr"
-    if mode not in ("xattr", "sidecar"):
-        raise refusal(errno.EINVAL, f".glusterfs/{MODE_FILE.decode()} contains '{mode}' instead of xattr or sidecar")
-    return mode
 
 
 def _record_mode(disk: Disk, fd: int, mode: str) -> None:
@@ -618,12 +631,39 @@ def record_strict(brick: Brick, is_strict: bool) -> None:
         brick.is_strict = is_strict
 
 
-def _read_mode_file(disk: Disk, fd: int) -> str:
-    file = disk.open(MODE_FILE, os.O_RDONLY | os.O_NOFOLLOW, dir_fd=fd)
+def _raise_protocol(disk: Disk, fd: int, directory: str) -> None:
+    """Lock the releases with a lower protocol number out of a strict brick.
+
+    The text is overwritten in place, which needs no free space. Any mixture of the old and new bytes that a crash can
+    leave matches `MODE_TEXT`. The brick is already recorded as in use, so after a kill the next owner syncs the text.
+    """
+    stored = _read_mode_file(disk, fd)
+    if stored.protocol in (None, PROTOCOL):
+        return
+    log.info("brick %s now requires volgraph protocol %d", directory, PROTOCOL)
+    file = disk.open(MODE_FILE, os.O_WRONLY | os.O_NOFOLLOW, dir_fd=fd)
     try:
-        return disk.pread(file, 64, 0).decode(errors="replace").strip()
+        disk.pwrite(file, f"{stored.metadata}{STRICT_WORD}\n".encode(), 0)
+        disk.fsync(file)
     finally:
         disk.close(file)
+
+
+def _read_mode_file(disk: Disk, fd: int) -> StoredMode:
+    """Raise EINVAL if the file is damaged, and EPROTONOSUPPORT if it has a higher protocol number."""
+    file = disk.open(MODE_FILE, os.O_RDONLY | os.O_NOFOLLOW, dir_fd=fd)
+    try:
+        text = disk.pread(file, 64, 0).decode(errors="replace").strip()
+    finally:
+        disk.close(file)
+    match = MODE_TEXT.fullmatch(text)
+    if match is None:
+        raise refusal(errno.EINVAL, f".glusterfs/{MODE_FILE.decode()} contains '{text}' instead of xattr or sidecar")
+    protocol = int(match["protocol"]) if match["protocol"] else None
+    if protocol is not None and protocol > PROTOCOL:
+        message = f"the brick requires volgraph protocol {protocol}, and this process speaks {PROTOCOL}"
+        raise refusal(errno.EPROTONOSUPPORT, message, Remedy("upgrade volgraph on this host"))
+    return StoredMode(match["metadata"], protocol)
 
 
 def _write_mode_file(disk: Disk, fd: int, mode: str) -> None:

@@ -38,7 +38,7 @@ NAME_MAX = 255
 VALUE_MAX = 65536
 
 FORMAT = 1
-"""The schema version, stored as `user_version`. Databases that predate versioning have 0."""
+"""The schema version, stored as `user_version`."""
 
 _SCHEMA = """
 CREATE TABLE IF NOT EXISTS objects (
@@ -53,12 +53,6 @@ CREATE TABLE IF NOT EXISTS lent (gfid BLOB PRIMARY KEY, mode INTEGER NOT NULL, w
 _ERRNO = {sqlite3.SQLITE_FULL: errno.ENOSPC, sqlite3.SQLITE_READONLY: errno.EROFS}
 _DAMAGED = frozenset((sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CORRUPT))
 _TABLES = {"objects", "xattrs", "lent"}
-_COLUMNS = ["gfid", "kind", "ino", "parent", "name", "other_parent", "other_name"]
-_EARLIER = [*_COLUMNS[:5], "next_parent", "next_name"]
-_FROM_EARLIER = """
-ALTER TABLE objects RENAME COLUMN next_parent TO other_parent;
-ALTER TABLE objects RENAME COLUMN next_name TO other_name;
-"""
 
 
 @define(eq=False)
@@ -105,22 +99,20 @@ class SidecarMetadata(InodeMetadata):
                 self.disk.close(self.disk.open(path, os.O_RDWR))
 
     def _create_schema(self) -> None:
-        """Create the tables of a new database, or migrate an earlier schema."""
+        """Create the tables of a new database, or check those of an existing one."""
         found = self._database.execute("PRAGMA user_version").fetchone()[0]
         if found == FORMAT:
             there = {row[0] for row in self._database.execute("SELECT name FROM sqlite_schema WHERE type = 'table'")}
             if _TABLES - there:
                 raise _damaged(f"it has no table {', '.join(sorted(_TABLES - there))}")
             return
-        columns = [row[1] for row in self._database.execute("PRAGMA table_info(objects)")]
-        if found or columns not in ([], _COLUMNS, _EARLIER):
+        if found:
             raise _unusable(
                 errno.EINVAL,
                 f"the database has format {found}, and this version of volgraph supports only {FORMAT}",
                 Remedy("open the brick with the version that created it, or a later one"),
             )
-        change = _FROM_EARLIER if columns == _EARLIER else ""
-        self._database.executescript(f"BEGIN IMMEDIATE; {change} {_SCHEMA} PRAGMA user_version = {FORMAT}; COMMIT;")
+        self._database.executescript(f"BEGIN IMMEDIATE; {_SCHEMA} PRAGMA user_version = {FORMAT}; COMMIT;")
 
     # --- identity ----------------------------------------------------------------------------------------------------
 

@@ -163,7 +163,6 @@ def test_denial_by_glusterd_suggests_allow_insecure(backend: str) -> None:
             assert client.state is State.DOWN
             assert client.down_reason.startswith("server:24007: ")
             assert text in client.diagnose()[0].remedies[0].purpose
-            assert text in client.way_back  # the released form of the remedies
 
     with_glusterd(test, backend, denies=True)
 

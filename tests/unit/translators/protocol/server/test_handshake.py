@@ -8,6 +8,7 @@ from typing import Any
 import anyio
 import pytest
 
+from tests.support.encodings import SAVED
 from tests.support.protocol.simulated import (
     CALL,
     PORT,
@@ -286,6 +287,33 @@ def test_rejected_address_gets_no_spec_with_password(
     run_with_server(test, backend, volume_filename=str(path), **rules)
     warnings = Server("s", (Memory("brick"),), volume_filenames={"id": str(path)}, **rules).warnings()
     assert any(each.startswith("SECURITY: volume-filename client.vol") for each in warnings) is withheld
+
+
+@pytest.mark.parametrize("saved", SAVED)
+def test_published_spec_is_decoded_and_checked_for_passwords(backend: str, tmp_path: Path, saved: str) -> None:
+    path = client_spec(tmp_path, "hunter2")
+    text = path.read_text()
+    path.write_bytes(SAVED[saved](text))
+
+    async def test(world: ServedBrick) -> None:
+        assert (await fetch_spec(world.network.at("client"), "server", "any", PORT)).text == text
+        with fails(errno.EACCES):
+            await fetch_spec(world.network.at("stranger"), "server", "any", PORT)
+
+    run_with_server(test, backend, volume_filename=str(path), auth_reject={"brick": "stranger"})
+
+
+def test_undecodable_spec_is_not_published_and_causes_warning(backend: str, tmp_path: Path) -> None:
+    path = client_spec(tmp_path, "hunter2")
+    path.write_bytes(path.read_text().encode("utf-16-le"))
+
+    async def test(world: ServedBrick) -> None:
+        with fails(errno.EINVAL):
+            await fetch_spec(world.network.at("client"), "server", "any", PORT)
+
+    run_with_server(test, backend, volume_filename=str(path))
+    warnings = Server("s", (Memory("brick"),), volume_filename=str(path)).warnings()
+    assert any("client.vol" in each and "save it as UTF-8" in each for each in warnings)
 
 
 def test_rule_for_another_volume_does_not_withhold_spec(backend: str, tmp_path: Path) -> None:

@@ -280,25 +280,17 @@ async def test_frozen_client_with_unread_replies_loses_lease(monkeypatch):
         await assert_granted_after(LEASE, server.child)
 
 
-# --- other releases ---------------------------------------------------------------------------------------------------
+# --- other peers ------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("options", "is_ended"), [({}, False), ({"volgraph_lease": "10"}, True)])
-async def test_older_client_is_disconnected_only_if_it_requested_lease(options, is_ended):
+async def test_client_without_a_lease_is_never_disconnected():
     async with Site() as site:
         await site.serve()
-        peer = await raw_holder(site, **options)
+        peer = await raw_holder(site)
         request = lock(*await site.clients("waiter"))
         await anyio.sleep(2 * GRACE)
-        assert request.settled == peer.closed == is_ended
-
-
-@pytest.mark.parametrize("is_server", [False, True])
-async def test_only_inner_servers_request_lease_that_older_servers_enforce(is_server):
-    async with Site() as site:
-        server = await site.serve()
-        await (site.serve if is_server else site.run)("client", remote("server"))
-        assert ["volgraph-lease" in each._options for each in server._sessions] == [is_server]
+        assert not request.settled
+        assert not peer.closed
 
 
 @pytest.mark.parametrize("body", [b"", b"\xff" * 4, b"\0\0\0\1", bytes(8)])

@@ -15,7 +15,7 @@ import volgraph
 from tests.proofs.power_loss.failing_disk import HangingDisk, InterceptingDisk
 from tests.support.clock import jump
 from tests.support.scenarios.brick_contents import contents, differences, pending_heals
-from tests.support.storage.bricks import PosixBench, fails, running
+from tests.support.storage.bricks import PosixBench, condition, fails, running
 from tests.support.storage.disk_faults import (
     SECONDS,
     TIMEOUT,
@@ -72,7 +72,7 @@ async def test_mirror_survives_hung_disk_and_heals_it_afterwards(tmp_path: Path)
                 assert failing.state is State.UP, "another brick waited for the timeout"
                 jump(TIMEOUT)
             await wait_for_state(failing, State.DOWN)
-            assert "io-timeout" in failing.health
+            assert "io-timeout" in failing.fault.message
             with anyio.fail_after(TIMEOUT):  # later writes do not wait for another timeout
                 await volume.write_bytes("/more", b"more")
         await wait_for_state(failing, State.UP)
@@ -80,7 +80,7 @@ async def test_mirror_survives_hung_disk_and_heals_it_afterwards(tmp_path: Path)
         assert (tmp_path / "sick/f").read_bytes() == b"while it hangs"
         assert differences(*(contents(tmp_path / name) for name in ("sick", "well"))) == []
         assert pending_heals(tmp_path / "sick") == pending_heals(tmp_path / "well") == []
-    assert failing.health == "down: stopped"
+    assert failing.fault.message == "stopped"
 
 
 async def test_io_timeout_fails_queued_fops_and_never_runs_them(tmp_path: Path) -> None:
@@ -177,7 +177,7 @@ async def test_long_queue_of_short_calls_does_not_trigger_io_timeout(tmp_path: P
             may_return.release()
             await reply
         disk.is_slow = False
-        assert bench.brick.health == "up"
+        assert condition(bench.brick) == ["up"]
 
 
 async def test_fd_released_during_hung_open_is_not_leaked(tmp_path: Path) -> None:

@@ -15,7 +15,7 @@ import anyio.to_thread
 import pytest
 
 from tests.proofs.power_loss.failing_disk import HangingDisk, InterceptingDisk
-from tests.support.storage.bricks import PosixBench, fails, in_both_modes, running
+from tests.support.storage.bricks import PosixBench, condition, fails, in_both_modes, running
 from tests.support.storage.disk_faults import SECONDS, TIMEOUT, outcomes, seams_with, timing_out, wait_for_state
 from tests.support.waiting import until
 from volgraph.graph import ROOT_GFID, Call, Flock, Graph, Loc, LockCommand, LockType, State, XattropKind
@@ -60,7 +60,7 @@ async def test_failed_health_check_takes_brick_down_until_one_passes(tmp_path: P
         disk.fail(errno.EIO)
         await wait_for_state(brick, State.DOWN)
         assert "Input/output error" in brick.down_reason
-        assert brick.health == f"down: {brick.down_reason}"
+        assert brick.fault.message == brick.down_reason
         fops: list[Callable[[], Any]] = [
             lambda: brick.readv(Call(), fd, 4, 0),
             lambda: brick.writev(Call(), fd, b"x", 0),
@@ -137,10 +137,10 @@ async def test_hung_health_check_takes_brick_down_without_starting_another(tmp_p
     async with running(tmp_path, "auto", seams_with(disk), health_check_timeout=TIMEOUT, **FREQUENT_CHECKS) as bench:
         async with timing_out(disk, "fdatasync"):
             await wait_for_state(bench.brick, State.DOWN)
-            assert "health-check-timeout" in bench.brick.health
+            assert "health-check-timeout" in bench.brick.fault.message
             checks = [each for each in threading.enumerate() if each.name.startswith("volgraph-pool")]
         await wait_for_state(bench.brick, State.UP)
-        assert bench.brick.health == "up"
+        assert condition(bench.brick) == ["up"]
     assert len(checks) == 1
 
 
@@ -177,7 +177,7 @@ async def test_enospc_does_not_fail_health_check(tmp_path: Path) -> None:
     disk = FullDisk()
     async with running(tmp_path, "auto", seams_with(disk), **FREQUENT_CHECKS) as bench:
         await until(lambda: disk.refused >= 3)
-        assert bench.brick.health == "up"
+        assert condition(bench.brick) == ["up"]
 
 
 async def test_health_check_fails_if_read_back_data_differs(tmp_path: Path) -> None:
@@ -188,7 +188,7 @@ async def test_health_check_fails_if_read_back_data_differs(tmp_path: Path) -> N
 
     async with running(tmp_path, "auto", seams_with(CorruptingDisk()), **FREQUENT_CHECKS) as bench:
         await wait_for_state(bench.brick, State.DOWN)
-        assert "different data" in bench.brick.health
+        assert "different data" in bench.brick.fault.message
 
 
 @pytest.mark.parametrize("replaced", [False, True])
@@ -240,7 +240,7 @@ async def test_first_fop_on_deleted_brick_directory_takes_brick_down(tmp_path: P
 async def test_zero_interval_disables_health_checks(tmp_path: Path) -> None:
     async with running(tmp_path, "auto", seams_with(FailingCheckDisk(errno.EIO)), health_check_interval=0) as bench:
         await anyio.sleep(0.05)
-        assert bench.brick.health == "up"
+        assert condition(bench.brick) == ["up"]
     assert not (tmp_path / ".glusterfs" / "health_check").exists()
 
 
@@ -337,7 +337,7 @@ async def test_remounted_brick_is_reopened_and_old_fds_fail(tmp_path: Path, io_m
         fd = await bench.opened(await bench.file(b"f", b"old"))
         mount_point.rename(gone)
         await wait_for_state(brick, State.DOWN)
-        assert str(mount_point) in brick.health
+        assert str(mount_point) in brick.fault.message
         new.rename(mount_point)
         await wait_for_state(brick, State.UP)
         assert await bench.read(await bench.find(b"f")) == b"new"
@@ -530,7 +530,7 @@ async def test_suspect_flag_persists_until_healer_clears_it(tmp_path: Path, mode
     clear_flag = {"volgraph.suspect": b"0"}
     for _ in range(2):  # a clean shutdown does not clear it
         async with running(tmp_path, mode, seams_with(RebootedDisk()), io_mode=io_mode) as bench:
-            assert bench.brick.health == "up, suspect"
+            assert condition(bench.brick) == ["up", "suspect"]
             for call in (Call(), Call(pid=7), Call(pid=-6, uid=7)):
                 with fails(errno.EPERM):
                     await bench.brick.setxattr(call, Loc(ROOT_GFID), clear_flag)
@@ -540,11 +540,11 @@ async def test_suspect_flag_persists_until_healer_clears_it(tmp_path: Path, mode
                 await bench.brick.setxattr(Call(pid=-6), Loc(await bench.dir(b"d%d" % bench.gfid()[-1])), clear_flag)
     async with running(tmp_path, mode, seams_with(RebootedDisk()), io_mode=io_mode) as bench:
         await bench.brick.setxattr(Call(pid=-6), Loc(ROOT_GFID), clear_flag)
-        assert bench.brick.health == "up"
+        assert condition(bench.brick) == ["up"]
         assert (await bench.brick.lookup(Call(), Loc(ROOT_GFID))).xdata is None
         bench.brick.brick.owner.abandon()
     async with running(tmp_path, mode, seams_with(RebootedDisk())) as bench:
-        assert bench.brick.health == "up", "the flag must stay cleared after a later kill"
+        assert condition(bench.brick) == ["up"], "the flag must stay cleared after a later kill"
 
 
 @pytest.mark.parametrize("io_mode", ["inline", "worker"])
@@ -552,4 +552,4 @@ async def test_full_disk_is_reported_in_brick_health(tmp_path: Path, io_mode: st
     async with running(tmp_path, reserve="100%", io_mode=io_mode) as bench:
         with fails(errno.ENOSPC):
             await bench.file(b"f")
-        assert bench.brick.health == "up, full"
+        assert condition(bench.brick) == ["up", "full"]

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from tests.proofs.power_loss.failing_disk import FailingDisk, InterceptingDisk
-from tests.support.storage.bricks import AS_ROOT, fails, in_both_modes, running
+from tests.support.storage.bricks import AS_ROOT, condition, fails, in_both_modes, running
 from tests.support.storage.disk_faults import seams_with
 from tests.support.storage.posix_cases import CASES, PopulatedBrick, at
 from tests.support.storage.unprivileged import as_user, user_directory
@@ -106,7 +106,7 @@ async def test_read_only_brick_becomes_writable_after_remount(tmp_path: Path, mo
             (problem,) = bench.brick.diagnose()
             assert (problem.code, problem.remedies[0].argv[:3]) == (Code.READ_ONLY, ("mount", "-o", "remount,rw"))
             disk.writable = True
-            await until(lambda: bench.brick.health == "up")
+            await until(lambda: condition(bench.brick) == ["up"])
             await bench.file(io_mode.encode())
             assert io_mode.encode() in await bench.names()
 
@@ -116,11 +116,11 @@ async def test_read_only_brick_logs_once_and_shows_in_status(tmp_path: Path, cap
     with caplog.at_level(logging.WARNING, LOG):
         async with running(tmp_path, "auto", read_only(), health_check_interval=0.01) as bench:
             await bench.brick.check_health()
-            assert bench.brick.health == "up, read-only"
+            assert condition(bench.brick) == ["up", "read-only"]
     (line,) = [record.getMessage() for record in caplog.records if record.name == LOG]
     assert line.startswith(f"brick: {tmp_path} is read-only")
     async with running(tmp_path) as bench:
-        assert bench.brick.health == "up"
+        assert condition(bench.brick) == ["up"]
 
 
 async def test_read_only_brick_below_cluster_is_down(tmp_path: Path) -> None:
@@ -202,7 +202,7 @@ def test_brick_without_write_permission_opens_read_only(owned_directory: Path, b
         for path, mode in modes.items():
             path.chmod(mode & 0o555)
         async with running(directory) as bench:
-            assert bench.brick.health == "up, read-only"
+            assert condition(bench.brick) == ["up", "read-only"]
             assert await bench.names(subdirectory) == [b"f"]
             assert await bench.read(gfid) == b"data"
             for parent in (ROOT_GFID, subdirectory):
@@ -223,11 +223,11 @@ def test_brick_with_unwritable_sidecar_opens_read_only(owned_directory: Path, ba
             gfid = await bench.file(b"f", b"data")
         (directory / ".glusterfs" / "volgraph.sidecar").chmod(0o444)
         async with running(directory, "sidecar") as bench:
-            assert bench.brick.health == "up, read-only"
+            assert condition(bench.brick) == ["up", "read-only"]
             assert await bench.read(gfid) == b"data"
         (directory / ".glusterfs" / "volgraph.sidecar").chmod(0o644)
         async with running(directory, "sidecar") as bench:
-            assert bench.brick.health == "up"
+            assert condition(bench.brick) == ["up"]
 
     as_user(backend, scenario, owned_directory)
 

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from tests.support.storage.bricks import fails, running
-from volgraph.graph import ROOT_GFID, Call, Loc
 from volgraph.translators.storage.posix.disk.sidecar import FILE_NAME, FORMAT
 
 pytestmark = pytest.mark.anyio
@@ -24,25 +23,6 @@ def database(brick: Path) -> Iterator[sqlite3.Connection]:
 async def test_new_sidecar_records_its_format_version(tmp_path: Path) -> None:
     async with running(tmp_path, "sidecar"):
         pass
-    with database(tmp_path) as opened:
-        assert opened.execute("PRAGMA user_version").fetchone() == (FORMAT,)
-
-
-@pytest.mark.parametrize("renamed", [False, True], ids=["present names", "earlier names"])
-async def test_unversioned_sidecar_is_upgraded_and_keeps_its_objects(tmp_path: Path, renamed: bool) -> None:
-    """Early databases had no version, and the earliest had other names for two columns."""
-    async with running(tmp_path, "sidecar") as bench:
-        directory, file = await bench.dir(b"d"), await bench.file(b"f")
-        await bench.brick.setxattr(Call(), Loc(file), {"trusted.mine": b"1"})
-    with database(tmp_path) as opened:
-        opened.execute("PRAGMA user_version = 0")
-        if renamed:
-            opened.execute("ALTER TABLE objects RENAME COLUMN other_parent TO next_parent")
-            opened.execute("ALTER TABLE objects RENAME COLUMN other_name TO next_name")
-    async with running(tmp_path, "sidecar") as bench:
-        assert await bench.find(b"d") == directory
-        assert (await bench.brick.getxattr(Call(), Loc(file), "trusted.mine")).values == {"trusted.mine": b"1"}
-        await bench.brick.rename(bench.call(), *(Loc(parent=ROOT_GFID, name=name) for name in (b"d", b"e")))
     with database(tmp_path) as opened:
         assert opened.execute("PRAGMA user_version").fetchone() == (FORMAT,)
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.storage.bricks import PosixBench, fails, in_both_modes, running
+from tests.support.storage.bricks import PosixBench, condition, fails, in_both_modes, running
 from tests.support.storage.disk_faults import SlowPool, seams_with
 from volgraph.graph import ROOT_GFID, SEEK_DATA, SEEK_HOLE, Call, Fd, Loc, ReadyReply, Seams
 from volgraph.graph.runtime.syscalls import KEEP_SIZE, ZERO_RANGE, Disk
@@ -292,16 +292,16 @@ async def test_brick_full_at_startup_reports_full_immediately(tmp_path: Path, mo
     seams, disk, _ = filling_seams()
     disk.free = 9
     async with running(tmp_path, mode, seams) as bench:
-        assert bench.brick.health == "up, full"
+        assert condition(bench.brick) == ["up", "full"]
 
 
 async def test_statfs_refreshes_the_full_status(tmp_path: Path, mode: str) -> None:
     """`volgraph status` relies on this when other processes fill or free the disk."""
     seams, disk, _ = filling_seams()
     async with running(tmp_path, mode, seams) as bench:
-        for disk.free, health in ((0, "up, full"), (900, "up")):
+        for disk.free, health in ((0, ["up", "full"]), (900, ["up"])):
             await bench.brick.statfs(Call(), Loc(ROOT_GFID))
-            assert bench.brick.health == health
+            assert condition(bench.brick) == health
 
 
 async def test_free_space_is_polled_at_most_once_per_second(tmp_path: Path, mode: str) -> None:

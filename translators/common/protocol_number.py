@@ -1,0 +1,27 @@
+"""The protocol number, which keeps releases that would harm each other's data away from one volume.
+
+The wire, the control socket and the format file of a strict brick all carry it. Raise it only if a volume would be
+wrong with mixed versions, because every host must then stop for the upgrade.
+"""
+
+from __future__ import annotations
+
+import errno
+
+from volgraph.graph.status import refusal
+
+PROTOCOL = 2
+UNNUMBERED = 1
+"""The protocol of a volgraph peer that states none."""
+
+
+def require_same_protocol(client: int, server: int, server_role: str = "the server") -> None:
+    """Raise EPROTONOSUPPORT if the numbers differ.
+
+    The message includes the next step, because a refused peer of any release shows it as it is.
+    """
+    if client == server:
+        return
+    outdated = "the client" if client < server else server_role
+    fact = f"{server_role} speaks volgraph protocol {server}, and the client {client}"
+    raise refusal(errno.EPROTONOSUPPORT, f"{fact}: upgrade volgraph for {outdated}, and restart it")
