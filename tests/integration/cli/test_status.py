@@ -203,9 +203,12 @@ def test_empty_or_stale_mirror_gets_no_empty_replica_warning(run: Runner, tmp_pa
 
 
 @pytest.mark.anyio
-async def test_probe_reports_brick_flags_from_health_and_lookup_xdata(anyio_backend: str) -> None:
-    near, far = Memory("near"), Memory("far")
-    near.health = "up, suspect, full"  # type: ignore[attr-defined]
+async def test_probe_reports_brick_flags_from_diagnose_and_lookup_xdata(anyio_backend: str) -> None:
+    class Flagged(Memory, Diagnosable):
+        def diagnose(self) -> list[Problem]:
+            return [Problem(code, self.name, f"{self.name} is {code}") for code in (Code.SUSPECT, Code.FULL)]
+
+    near, far = Flagged("near"), Memory("far")
     real = far.lookup
 
     def lookup(*args: Any) -> Any:

@@ -450,9 +450,7 @@ def find_difference(runner: Runner, steps: int, seed: int | None) -> tuple[list[
         """Record a difference without failing the example, because `_shortest` does the shrinking, not Hypothesis."""
         if found or runner.tally.total >= steps:
             return
-        history, differs = runner.run(
-            lambda machine: map(runner.adapt, plan.play(machine.possible, machine.scene(plan)))
-        )
+        history, differs = runner.run(lambda machine: plan.play(machine.possible, machine.scene(plan)))
         if differs is not None:
             found.append((history, differs))
 
@@ -498,8 +496,6 @@ class Runner:
     backend: str
     directory: Callable[[], str | os.PathLike[str]]
     left_out: LeftOut
-    adapt: Callable[[Step], Step] = lambda step: step
-    """Applied to each random step."""
     allowed_errors: frozenset[int] = frozenset()
     tally: Tally = attrs.field(init=False)
 

@@ -11,7 +11,7 @@ from enum import Enum, auto
 
 import attrs
 
-from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Gfid, Loc, Translator, Xattrs, fail, wind
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Gfid, Loc, Translator, Xattrs, wind
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.xdata import MISSED_KEY, ONE_NAME_KEY, PARTIAL_JOURNAL_KEY
 from volgraph.translators.common.missed_changes import (
@@ -66,12 +66,7 @@ async def _list(node: Translator, call: Call, gfid: Gfid) -> Loc:
     """Return the directory in which a GlusterFS brick indexes the missed entries of `gfid`, or raise ENOENT."""
     lists = Gfid((await node.getxattr(call, ROOT_LOC, ENTRY_CHANGES_KEY)).values[ENTRY_CHANGES_KEY])
     place = Loc(parent=lists, name=gfid.text.encode())
-    try:
-        return attrs.evolve(place, gfid=(await node.lookup(call, place)).iatt.gfid)
-    except OSError as error:
-        if error.errno == errno.EPERM:  # a server of volgraph's first release, which has no such index
-            raise fail(errno.ENOENT, gfid.text) from error
-        raise
+    return attrs.evolve(place, gfid=(await node.lookup(call, place)).iatt.gfid)
 
 
 async def delete_entry_index(node: Translator, call: Call, gfid: Gfid) -> None:
@@ -85,7 +80,7 @@ async def delete_entry_index(node: Translator, call: Call, gfid: Gfid) -> None:
             await node.unlink(call, Loc(parent=names.gfid, name=entry.name))
         await node.rmdir(call, names)
     except OSError as error:
-        if error.errno not in (*NO_JOURNAL, errno.EPERM):  # EPERM: a volgraph brick, which has no such index
+        if error.errno not in NO_JOURNAL:
             raise
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from tests.support.cluster import pool_admin
 from tests.support.cluster.unify_bench import Bench, Disks, error_of, placement_violations, unified
+from tests.support.status import commands, health_of
 from volgraph.graph import ROOT_LOC, State, Translator
 from volgraph.translators.cluster.unify.membership import IdComparison, compare_ids
 from volgraph.translators.cluster.unify.problems import Cause, Quarantine
@@ -55,7 +56,7 @@ async def test_empty_mount_point_is_quarantined_and_never_written() -> None:
         assert await error_of(bench.write("on1", b"new")) == errno.ENOTCONN
         assert list(disks.children[1].image()) == ["/"]
         assert bench.top.state is State.UP
-        assert "accept SPEC c1" in bench.top.kept_out["c1"]
+        assert "volgraph accept SPEC c1" in commands(await health_of(bench.graph))
 
     disks.children[1] = real_disk
     async with unified(disks=disks) as bench:
