@@ -6,7 +6,7 @@ Suggested reading order:
     printer                     formatting a spec as text
     problem, errors             error reporting
     lookalikes                  confusable characters in pasted text
-    decoding                    detection of the text encoding
+    decoding                    the encodings of specs, keys and credentials
     fill, lexer, parser         volfiles: escapes and substitution, tokens, grammar
     yaml_form                   the YAML reader
     assembly, reading           checks across volumes; `parse` and `load`

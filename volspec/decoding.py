@@ -1,38 +1,39 @@
-"""Decoding of a spec file's bytes, in whichever encoding an editor saved it."""
+"""Decoding of the text files that users type: specs, keys, passphrases and credentials."""
 
 from __future__ import annotations
 
-from codecs import BOM_UTF16_BE, BOM_UTF16_LE
+import re
+from codecs import BOM_UTF16_BE, BOM_UTF16_LE, BOM_UTF32_LE
 
-from .errors import Problems
-from .source import Position, Source
-
-BYTE_ORDER_MARK = "\ufeff"
+NOT_TEXT = "it is neither UTF-8 nor UTF-16 with a byte order mark"
+SAVE_AS = "save it as UTF-8"
 
 
-def decoded(data: str | bytes, filename: str) -> str:
-    """Return the text without its byte-order mark.
+class EncodingError(ValueError):
+    """A file in an unsupported encoding. The message quotes none of its contents, which may be secret."""
 
-    UTF-16 is detected by that mark or by a NUL as the second byte. Anything else is decoded as UTF-8, with invalid
-    bytes preserved by `surrogateescape`. Raise `SpecError` if the data starts as UTF-16 but is not valid UTF-16.
+    def __str__(self) -> str:
+        return f"{NOT_TEXT}: {SAVE_AS}"
+
+
+def decode_text(data: bytes, errors: str = "strict", *, verbatim: bool = False) -> str:
+    """Decode UTF-8, or UTF-16 with a byte order mark. Drop the mark, and end each line with a line feed.
+
+    `errors` is the handler for bytes that are not UTF-8. `verbatim` keeps carriage returns, and allows leading NULs.
+    Raise `EncodingError` for any other encoding.
     """
-    if isinstance(data, bytes):
-        marked = data.startswith((BOM_UTF16_LE, BOM_UTF16_BE))
-        if marked or data[1:2] == b"\0":
-            data = _from_utf16(data, "utf-16" if marked else "utf-16-le", filename)
-        else:
-            data = data.decode(errors="surrogateescape")
-    text = data.removeprefix(BYTE_ORDER_MARK)
-    return text if "\n" in text else text.replace("\r", "\n")  # classic Mac OS line endings
-
-
-def _from_utf16(data: bytes, codec: str, filename: str) -> str:
+    is_utf16 = data.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) and not data.startswith(BOM_UTF32_LE)
     try:
-        return data.decode(codec)
-    except UnicodeDecodeError as error:
-        before = data[: error.start].decode(codec).split("\n")
-        problems = Problems(Source(filename, ""))
-        place = Position(len(before), len(before[-1]) + 1)
-        problems.add("the file begins as UTF-16, and here it is none", place, "save it as UTF-8 in an editor")
-        problems.raise_found()
-        raise
+        text = data.decode("utf-16") if is_utf16 else data.decode("utf-8-sig", errors)
+    except UnicodeDecodeError:
+        raise EncodingError from None
+    if verbatim:
+        return text
+    if "\0" in text[:4]:  # UTF-32 and unmarked UTF-16 can be valid UTF-8
+        raise EncodingError
+    return with_line_feeds(text)
+
+
+def with_line_feeds(text: str) -> str:
+    """Replace the line endings CR LF and CR with LF."""
+    return re.sub("\r\n?", "\n", text)

@@ -94,7 +94,7 @@ class Filler:
     def bare(self, raw: str, position: Position) -> str | None:
         """Expand an unquoted word of a volfile. On Windows, one that starts with a drive or share keeps backslashes."""
         if os.path.splitdrive(raw)[0] and not re.search(r'\\[ \t"]|`', raw):
-            names = raw.removesuffix("\r").split("\\")
+            names = raw.split("\\")
             return self._word(position, lambda: "\\".join(self._pieces(name, quoted=False) for name in names))
         return self._word(position, lambda: self._pieces(raw, quoted=False))
 

@@ -20,18 +20,18 @@ _HARD = "\\\\`$\0\ud800-\udfff"  # a word that contains one of these is expanded
 _TOKEN = re.compile(
     rf"""
       \#.*
-    | (?P<word>        [^ \t\r"{_HARD}]++ (?! [{_HARD}] ) )
-    | (?P<string>      " [^"\r{_HARD}]*+ " )
+    | (?P<word>        [^ \t"{_HARD}]++ (?! [{_HARD}] ) )
+    | (?P<string>      " [^"{_HARD}]*+ " )
     | (?P<hard_string> " (?: [^"\\`]++ | \\. | ` (?: [^`\\]++ | \\. )*+ ` | ` )*+ "
                      | " (?: [^"\\]++ | \\. )*+ " )
     | (?P<open_string> ".* )
-    | (?P<hard_word>   (?: [^ \t\r"\\`]++ | \\.? | ` (?: [^`\\]++ | \\. )*+ ` | ` )++ )
+    | (?P<hard_word>   (?: [^ \t"\\`]++ | \\.? | ` (?: [^`\\]++ | \\. )*+ ` | ` )++ )
     """,
     re.VERBOSE | re.DOTALL,
 )
 _WORD, _STRING, _HARD_STRING, _OPEN_STRING, _HARD_WORD = range(1, 6)
 
-_STATEMENT = re.compile(r"[ \t\r]*(?:volume|type|option|subvolume[sS]|end-volume)(?![^ \t\r])|[ \t\r]*\Z")
+_STATEMENT = re.compile(r"[ \t]*(?:volume|type|option|subvolume[sS]|end-volume)(?![^ \t])|[ \t]*\Z")
 
 
 @attrs.define(eq=False, repr=False)

@@ -58,7 +58,7 @@ def printable(text: str) -> str:
 def _excerpt(line: str, column: int) -> list[str]:
     """Return the part of `line` around `column`, and a second line with a caret under that column."""
     start = max(0, column - 1 - LINE_WIDTH_MAX // 2) if len(line) > LINE_WIDTH_MAX else 0
-    part = line[start : start + LINE_WIDTH_MAX].rstrip("\r").replace("\t", " ")
+    part = line[start : start + LINE_WIDTH_MAX].replace("\t", " ")
     lead = "..." if start else ""
     trail = "..." if start + LINE_WIDTH_MAX < len(line) else ""
     return [f"    {lead}{printable(part)}{trail}", " " * (4 + len(lead) + column - 1 - start) + "^"]

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import errno
-import gc
 import os
 import re
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Literal
 
 from .assembly import Assembly
-from .decoding import decoded
+from .decoding import NOT_TEXT, SAVE_AS, EncodingError, decode_text, with_line_feeds
 from .errors import Problems, SpecError
 from .fill import CommandRunner, Filler, Params
 from .lexer import tokens
@@ -49,22 +46,7 @@ def parse(
     """
     if dialect not in ("modern", "1.3") or format not in ("vol", "yaml"):
         raise ValueError(f"dialect is 'modern' or '1.3' and format 'vol' or 'yaml', not {dialect!r} and {format!r}")
-    if len(text) > FILE_SIZE_MAX:
-        problems = Problems(Source(filename, ""))
-        problems.add(f"a spec of more than {FILE_SIZE_MAX} bytes", FIRST)
-        problems.raise_found()
-    with _collector_paused():
-        return _read(decoded(text, filename), filename, dialect, params, format, command_runner)
-
-
-def _read(
-    text: str,
-    filename: str,
-    dialect: Dialect,
-    params: Params | None,
-    format: Format,
-    command_runner: CommandRunner | None,
-) -> Spec:
+    text = spec_text(text, filename)
     source = Source(filename, text, YAML_LINE_END if format == "yaml" else VOLFILE_LINE_END)
     problems = Problems(source)
     filler = Filler(problems, params, command_runner)
@@ -83,16 +65,19 @@ def _read(
     return spec
 
 
-@contextmanager
-def _collector_paused() -> Iterator[None]:
-    """Pause the garbage collector, which would scan all the words repeatedly although parsing creates no cycles."""
-    enabled = gc.isenabled()
-    gc.disable()
+def spec_text(data: str | bytes, filename: str) -> str:
+    """Return a spec's text with line feeds and no byte order mark. Raise `SpecError` if it is too large or no text.
+
+    Bytes that are not UTF-8 are preserved by `surrogateescape`, because paths may have them.
+    """
+    if len(data) > FILE_SIZE_MAX:
+        raise SpecError([Problem(f"a spec of more than {FILE_SIZE_MAX} bytes", filename, FIRST)])
+    if isinstance(data, str):
+        return with_line_feeds(data.removeprefix("\ufeff"))
     try:
-        yield
-    finally:
-        if enabled:
-            gc.enable()
+        return decode_text(data, "surrogateescape")
+    except EncodingError:
+        raise SpecError([Problem(f"cannot decode the spec: {NOT_TEXT}", filename, FIRST, hint=SAVE_AS)]) from None
 
 
 def parse_yaml(text: str | bytes, filename: str = "<string>", params: Params | None = None) -> Spec:

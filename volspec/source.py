@@ -20,7 +20,7 @@ UNDECODABLE = re.compile("[\udc80-\udcff]")  # invalid UTF-8 bytes, as `surrogat
 FORBIDDEN = re.compile(f"[{FORBIDDEN_CLASS}]")
 
 VOLFILE_LINE_END = re.compile("\n")
-YAML_LINE_END = re.compile("\r\n|[\r\n\x85\u2028\u2029]")  # the line breaks of YAML 1.1
+YAML_LINE_END = re.compile("[\n\x85\u2028\u2029]")  # the line breaks of YAML 1.1 that decoding leaves
 
 
 class Position(NamedTuple):

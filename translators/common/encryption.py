@@ -14,7 +14,6 @@ import errno
 import os
 import re
 import unicodedata
-from codecs import BOM_UTF8, BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Callable, Iterator
 from functools import partial
 from importlib.util import find_spec
@@ -23,6 +22,7 @@ from typing import TYPE_CHECKING, TypeAlias
 import attrs
 
 from volgraph.graph import Buffer, SecretFile, host
+from volgraph.volspec.decoding import EncodingError, decode_text
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers import Cipher
@@ -227,23 +227,23 @@ class Secret:
     @classmethod
     def from_key_file(cls, contents: bytes) -> Secret:
         """Parse 64 hex digits. Raise ValueError for anything else."""
-        digits = _text_of(contents).strip()
-        if not re.fullmatch(rb"[0-9a-fA-F]{64}", digits):
+        digits = decode_text(contents).strip()
+        if not re.fullmatch("[0-9a-fA-F]{64}", digits):
             raise ValueError("it does not hold a key of 64 hex digits")
-        return cls(bytes.fromhex(digits.decode()))
+        return cls(bytes.fromhex(digits))
 
     @classmethod
     def from_passphrase_file(cls, contents: bytes) -> Secret:
         """Parse one line of text. Raise ValueError for anything else.
 
-        The line is normalized to NFC, so that the same passphrase works whichever system it was typed on.
+        The line is normalized to NFC, so that the same passphrase works whichever system it was typed on. Stored
+        keys depend on every other character of it, including a NUL or an inner carriage return.
         """
-        try:
-            line = _text_of(contents).decode().rstrip("\r\n")
-        except UnicodeDecodeError:
-            raise ValueError("it is not UTF-8 text") from None
+        line = decode_text(contents, verbatim=True).rstrip("\r\n")
         if not line.strip():
             raise ValueError("it is empty")
+        if "\n\0" in line:  # a line ending in unmarked UTF-16 or UTF-32
+            raise EncodingError
         if "\n" in line:
             raise ValueError("it has more than one line")
         return cls(unicodedata.normalize("NFC", line).encode(), is_passphrase=True)
@@ -279,15 +279,6 @@ def new_key_file() -> bytes:
     return os.urandom(KEY_BYTES).hex().encode() + b"\n"
 
 
-def _text_of(contents: bytes) -> bytes:
-    """Return a text file as UTF-8 without a byte order mark."""
-    if len(contents) > SECRET_FILE_BYTES_MAX:
-        raise ValueError(f"it is larger than {SECRET_FILE_BYTES_MAX} bytes")
-    if contents.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
-        raise ValueError("it is UTF-16 text: save it as UTF-8")
-    return contents.removeprefix(BOM_UTF8)
-
-
 def read_secret(key_file: str | None, passphrase_file: str | None) -> Secret:
     """Read whichever of the two files is given. Raise an OSError that names the file if it cannot be used."""
     kind, path = ("key file", key_file) if key_file else ("passphrase file", passphrase_file)
@@ -295,6 +286,8 @@ def read_secret(key_file: str | None, passphrase_file: str | None) -> Secret:
     try:
         with open(path, "rb") as file:
             contents = file.read(SECRET_FILE_BYTES_MAX + 1)
+        if len(contents) > SECRET_FILE_BYTES_MAX:
+            raise ValueError(f"it is larger than {SECRET_FILE_BYTES_MAX} bytes")
         return Secret.from_key_file(contents) if key_file else Secret.from_passphrase_file(contents)
     except OSError as error:
         raise OSError(error.errno, f"cannot read the {kind} {path}: {error.strerror}") from None

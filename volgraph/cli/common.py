@@ -39,7 +39,7 @@ from volgraph.graph.status.diagnosis import blank_clusters
 from volgraph.graph.status.text import UNNAMED, hints, other_notes, remedies_of, with_remedies
 from volgraph.volspec import Spec, SpecError, load, parse
 from volgraph.volspec.errors import printable
-from volgraph.volspec.reading import SCHEME, in_cluster, not_found, partition_spec
+from volgraph.volspec.reading import SCHEME, in_cluster, not_found, partition_spec, spec_text
 from volgraph.volspec.source import FILE_SIZE_MAX
 
 from ..errors import detail_of, origin_notes
@@ -443,10 +443,10 @@ async def _file_or_running_spec(name: str) -> str | Spec:
 
 def from_stdin(args: argparse.Namespace) -> Graph:
     """Return the graph of the spec on stdin, not started. Relative paths resolve against the current directory."""
-    text = sys.stdin.buffer.read(FILE_SIZE_MAX + 1)
+    text = spec_text(sys.stdin.buffer.read(FILE_SIZE_MAX + 1), "<stdin>")
     if not text.strip():
         raise UsageError("stdin is empty", "write `volgraph ... - <SPEC`, or name the spec file")
-    types, is_yaml = plugins(args), YAML.search(text.decode(errors="replace"))
+    types, is_yaml = plugins(args), YAML.search(text)
     try:
         spec = parse(text, "<stdin>", args.dialect, params(args), "yaml" if is_yaml else "vol")
     except SpecError as error:

@@ -166,6 +166,8 @@ def test_keeper_reads_spec_from_stdin_and_exits_when_idle(mirror_directory: Path
     [
         (["-"], "", "stdin is empty"),
         (["-"], "volume m\n  type storage/posixx\nend-volume\n", "<stdin>:2:8: unknown type"),
+        (["-"], "\ufeffvolumes:\r  m:\r    type: storage/posixx\r", "<stdin>:3:11: unknown type"),
+        (["-"], "v\0o\0l\0", "<stdin>:1:1: cannot decode the spec"),
         (["none.vol"], "", "No such spec"),
         (["--on-event", "no-such-program x", "m.vol"], "", "no such program"),
         (["--on-event", "'", "m.vol"], "", "closing quote"),

@@ -1,6 +1,7 @@
 """features/follow over HTTP, with an S3 server that injects faults and imitates the quirks of providers."""
 
 import errno
+import json
 import os
 import threading
 import unicodedata
@@ -14,6 +15,7 @@ import pytest
 
 import volgraph
 from tests.support.cases import nightly
+from tests.support.encodings import SAVED, UNSUPPORTED
 from tests.support.follow import NEVER, contents_of, populate, tree_of
 from tests.support.small_s3 import KEY_ID, SECRET, SmallS3
 from volgraph.translators import Follow, Memory
@@ -235,6 +237,39 @@ async def test_settings_outrank_the_environment(s3, source, tmp_path, monkeypatc
     assert other.requests == []
     assert "ambient" not in repr(s3.requests)
     assert all("/right/s3/" in each.headers["authorization"] for each in s3.requests)
+
+
+@pytest.mark.parametrize("saved", SAVED)
+async def test_credentials_file_works_in_every_supported_encoding(s3, saved, tmp_path):
+    node = follower(s3)
+    (tmp_path / "credentials").write_bytes(SAVED[saved](f"{LOGIN}AWS_SESSION_TOKEN=typed\n"))
+    async with volgraph.open(node) as volume:
+        await send(volume, {"/f": b"x"})
+
+    assert {each.headers["x-amz-security-token"] for each in s3.requests} == {"typed"}
+
+
+@pytest.mark.parametrize("saved", ["UTF-8", "UTF-8 with a BOM", "UTF-16, as Notepad saves it"])
+async def test_google_key_works_in_every_supported_encoding(s3, saved, tmp_path):
+    node = follower(s3, url="gs://bucket")
+    key = {"private_key": "", "private_key_id": "", "client_email": "", "disable_oauth": True}
+    (tmp_path / "credentials").write_bytes(SAVED[saved](json.dumps(key | {"gcs_base_url": s3.endpoint}, indent=1)))
+    async with volgraph.open(node) as volume:
+        await volume.heal()
+
+    assert s3.requests
+
+
+@pytest.mark.parametrize("encode", [*UNSUPPORTED.values(), lambda text: f"# \xe9\n{text}".encode("latin-1")])
+def test_undecodable_credentials_error_has_path_and_encoding_but_no_contents(encode, tmp_path):
+    path = tmp_path / "credentials"
+    path.write_bytes(encode(LOGIN))
+    with pytest.raises(OSError, match="save it as UTF-8") as caught:
+        bucket.read_credentials(str(path))
+
+    assert caught.value.errno == errno.EINVAL
+    assert str(path) in str(caught.value)
+    assert SECRET not in str(caught.value).replace("\0", "")
 
 
 async def test_azure_signature_in_the_file_outranks_an_ambient_key(s3, tmp_path, monkeypatch):

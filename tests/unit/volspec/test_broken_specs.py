@@ -13,7 +13,7 @@ BROKEN: dict[str, list[tuple[int, int, str]]] = {
     "back-tick-in-string.vol": [(3, 26, "a back-tick, which would run a command")],
     "back-tick.vol": [(4, 20, "a back-tick, which would run a command")],
     "backslash.vol": [(3, 27, "a backslash outside a string")],
-    "carriage-return.vol": [(3, 26, "a carriage return in a word")],
+    "carriage-return.vol": [(3, 20, "quote is not closed")],
     "cycle.vol": [(3, 14, "subvolume 'right' is not defined before its use")],
     "empty.vol": [(1, 1, "no volume in this spec")],
     "empty.yaml": [(1, 1, "no volume in this spec")],

@@ -1,23 +1,13 @@
 """Specs as editors save them, and with characters that came with pasted text."""
 
-import codecs
-
 import pytest
 
+from tests.support.encodings import SAVED, UNSUPPORTED
 from volgraph.volspec import SpecError, load, parse
 
 TEXTS = {
     "vol": '# two words\nvolume a\n  type storage/posix\n  option directory "/srv/ä b"\nend-volume\n',
     "yaml": 'volumes:\n  a:\n    type: storage/posix\n    options: {directory: "/srv/ä b"}\n',
-}
-SAVED = {
-    "UTF-8": str.encode,
-    "UTF-8 with a BOM": lambda text: codecs.BOM_UTF8 + text.encode(),
-    "UTF-16, as Notepad saves it": lambda text: codecs.BOM_UTF16_LE + text.replace("\n", "\r\n").encode("utf-16-le"),
-    "UTF-16, big-endian": lambda text: codecs.BOM_UTF16_BE + text.encode("utf-16-be"),
-    "UTF-16 without a BOM": lambda text: text.encode("utf-16-le"),
-    "Windows line ends": lambda text: text.replace("\n", "\r\n").encode(),
-    "old Mac line ends": lambda text: text.replace("\n", "\r").encode(),
 }
 
 
@@ -38,13 +28,15 @@ def test_positions_ignore_byte_order_mark():
     assert caught.value.problems[0].position == (1, 1)
 
 
-def test_invalid_utf16_is_reported_with_position():
+@pytest.mark.parametrize("form", TEXTS)
+@pytest.mark.parametrize("encoding", UNSUPPORTED)
+def test_unsupported_encoding_is_named(form, encoding):
     with pytest.raises(SpecError) as caught:
-        parse(codecs.BOM_UTF16_LE + "volume a\n ty".encode("utf-16-le") + b"\x00\xdc\x00", "m.vol")
+        parse(UNSUPPORTED[encoding](TEXTS[form]), "m", format=form)
 
     (problem,) = caught.value.problems
-    assert str(problem) == "m.vol:2:4: the file begins as UTF-16, and here it is none"
-    assert problem.hint == "save it as UTF-8 in an editor"
+    assert str(problem) == "m:1:1: cannot decode the spec: it is neither UTF-8 nor UTF-16 with a byte order mark"
+    assert problem.hint == "save it as UTF-8"
 
 
 @pytest.mark.parametrize(

@@ -75,7 +75,6 @@ SINGLE_ERRORS = {
     "two back-ticks in strings": ('volume a\n type t\n option "it`s" "that`s"\nend-volume', 3, 12, "a back-tick"),
     "NUL": ("volume a\n type t\n option k v\0w\nend-volume", 3, 12, "a NUL in a word"),
     "NUL in a string": ('volume a\n type t\n option k "v\\\0"\nend-volume', 3, 14, "a NUL in a word"),
-    "CR in a string": ('volume a\n type t\n option k "v\rw"\nend-volume', 3, 13, "a carriage return in a word"),
     "lone surrogate": ("volume a\n type t\n option k \ud800\nend-volume", 3, 11, "the lone surrogate U+D800"),
     "the byte-order mark of a second file": (A + "\ufeff" + A.replace("a", "b", 1), 4, 1, "found '\\ufeffvolume'"),
     "empty": ("", 1, 1, "no volume"),

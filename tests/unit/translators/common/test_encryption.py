@@ -7,6 +7,7 @@ import re
 
 import pytest
 
+from tests.support.encodings import SAVED, UNSUPPORTED
 from volgraph.graph import host
 from volgraph.translators.common import encryption
 from volgraph.translators.common.encryption import Key, Sealer, Secret, Unsealer, read_secret, unwrap, wrap
@@ -110,7 +111,29 @@ def test_secret_files_tolerate_bom_and_line_endings(form):
     assert Secret.from_passphrase_file(form % "cafe\u0301 au lait".encode()).value == "caf\xe9 au lait".encode()
 
 
-@pytest.mark.parametrize("contents", [b"", b"\n", b"a\nb\n", b"\xe9", "secret".encode("utf-16"), b"a" * 5000])
+@pytest.mark.parametrize("saved", SAVED)
+def test_secret_is_the_same_in_every_supported_encoding(saved):
+    assert Secret.from_key_file(SAVED[saved](f"{MASTER.hex()}\n")) == Secret(MASTER)
+    assert Secret.from_passphrase_file(SAVED[saved]("caf\xe9\n")) == Secret("caf\xe9".encode(), is_passphrase=True)
+
+
+@pytest.mark.parametrize("line", [b" a b ", b"\ra\rb", b"a\0b\0", b"\0a", "a\x85\u2028\ufeffb".encode()])
+def test_passphrase_keeps_every_character_that_a_stored_key_may_depend_on(line):
+    assert Secret.from_passphrase_file(line + b"\r\n").value == line
+
+
+@pytest.mark.parametrize("encode", [*UNSUPPORTED.values(), lambda text: f"\xe9{text}".encode("latin-1")])
+def test_undecodable_secret_file_error_has_path_and_encoding_but_no_contents(tmp_path, encode):
+    path = tmp_path / "secret"
+    path.write_bytes(encode(f"{MASTER.hex()}\n\n"))
+    for kind, files in {"key": (str(path), None), "passphrase": (None, str(path))}.items():
+        with pytest.raises(OSError, match="save it as UTF-8") as caught:
+            read_secret(*files)
+        cause = "it is neither UTF-8 nor UTF-16 with a byte order mark: save it as UTF-8"
+        assert caught.value.args == (errno.EINVAL, f"cannot use the {kind} file {path}: {cause}")
+
+
+@pytest.mark.parametrize("contents", [b"", b"\n", b"a\nb\n", b"\xe9", b"a" * 5000])
 def test_invalid_secret_file_error_names_its_path(tmp_path, contents):
     path = tmp_path / "secret"
     path.write_bytes(contents)
