@@ -1,5 +1,7 @@
 """A plugin's method that has the name of a `Translator` member must be usable in its place."""
 
+from functools import wraps
+
 import attrs
 import pytest
 
@@ -22,16 +24,18 @@ async def takes_nothing(self): ...
 async def takes_one(self, value): ...
 
 
-def test_warning_gives_the_purpose_signature_and_location():
-    with pytest.warns(UserWarning, match=r"release the locks .* def disconnect\(self, client\)") as caught:
+def test_warning_gives_the_member_signature_and_location():
+    with pytest.warns(
+        UserWarning, match=r"overrides Translator\.disconnect: .* def disconnect\(self, client\)"
+    ) as caught:
         plugin("disconnect", takes_nothing)("audit", [Memory("brick")])
     assert [each.filename for each in caught] == [__file__]
 
 
-def test_every_member_is_checked_and_has_a_purpose():
+def test_every_member_is_checked():
     for name in MEMBERS:
         (message,) = messages(name, lambda self, *, needed: needed)
-        assert name in message
+        assert message.startswith(f"Plugin.{name} overrides Translator.{name}: rename it, or define it as ")
 
 
 @pytest.mark.parametrize(
@@ -56,7 +60,8 @@ def test_override_of_another_form_is_reported(name, member):
     ("name", "member"),
     [
         ("stop", takes_nothing),
-        ("stop", lambda self: takes_nothing(self)),
+        ("stop", wraps(takes_nothing)(lambda self: takes_nothing(self))),
+        ("flush", lambda self, call, fd: self.child.flush(call, fd)),
         ("disconnect", lambda self, other_name, more=1: None),
         ("writev", lambda self, *args: args),
         ("relay", lambda self, fop, call, *args: args),
