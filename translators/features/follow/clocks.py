@@ -37,7 +37,7 @@ class State(NamedTuple):
     """The index as one commit left it."""
 
     time: int
-    """The sequence number. Release 0.3.0 takes it for a date, so it follows the clock as long as that rises."""
+    """The sequence number. It follows the clock while that rises, since a record without `label` is dated by it."""
     pending: int
     """The number of paths that were still to be sent."""
     label: int

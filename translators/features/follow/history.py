@@ -57,7 +57,7 @@ class Stray(NamedTuple):
 
     key: str
     since: int
-    """The sender's clock when it was found. Only release 0.3.0 uses this."""
+    """The sender's clock when it was found. The stored record requires it, but expiry goes by `age`."""
     age: int
 
 
@@ -214,7 +214,7 @@ class History:
         return State(time, pending, label, self.next_age(reading), reading.skew, setback)
 
     def inferred_state(self, time: int, pending: int) -> State:
-        """Return a state for which no clock readings are stored, because it is lost or from an earlier release."""
+        """Return a state for which no clock readings are stored, because its record is lost or has no `label`."""
         before = self.state_at(time)
         if before is None:
             return State(time, pending, time, time)

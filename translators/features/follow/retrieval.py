@@ -205,7 +205,7 @@ class Retrieval:
         self._failures = 0
         if digest.hexdigest() == row.sha256:
             return row
-        is_complete = metadata.get("size", str(size)) == str(size)  # earlier releases stored no size
+        is_complete = metadata.get("size", str(size)) == str(size)  # a stored object may have no size
         if not (accept_newer and is_complete and _is_later(metadata, row)):
             raise OSError(errno.EBADMSG, DAMAGED)
         newer = described_by(metadata, row._replace(size=size, sha256=digest.hexdigest()))
@@ -352,7 +352,7 @@ def _seconds(time_ns: int) -> float:
 
 
 def _is_later(metadata: Metadata, row: Row) -> bool:
-    """Return whether a follower uploaded an object after a row was made. Earlier releases stored only the mtime."""
+    """Return whether a follower uploaded an object after a row was made. A stored object may have only an mtime."""
     if MARKER not in metadata:
         return False
     try:

@@ -205,7 +205,7 @@ def _encode_record(record: Record) -> bytes:
 
 
 def _decode_record(fields: Any, history: History, age: int) -> Record:
-    """`age` is that of the segment. The history supplies what the states of earlier releases lack."""
+    """`age` is that of the segment. The history supplies the clock readings of a state that was stored without them."""
     if "pending" in fields:
         time, pending = _number(fields["time"]), _number(fields["pending"], UNKNOWN)
         if "label" not in fields:
