@@ -227,7 +227,7 @@ def test_discarding_losing_directory_keeps_file_moved_into_it(spec, alone, flags
         vol.rename("/file", "/table/part/file")
 
     assert (main(["heal", spec]), main(["versions", spec])) == (1, 0)
-    assert main(["heal", "--resolve", "source=a", *flags, f"{spec}:/table"]) == 0
+    assert main(["resolve", *flags, f"{spec}:/table", "source=a"]) == 0
     assert main(["versions", "--discard", spec]) == 0
 
     assert files_of(spec) == {"/file": b"monday", "/table/all": b"monday"}
@@ -349,15 +349,15 @@ class TestMirrorBelowUnify:
             vol.mkdir("/table")
         return spec
 
-    @pytest.mark.parametrize("flags", [[], ["--discard"], ["--verify"]])
+    @pytest.mark.parametrize(("finder", "flags"), [("heal", []), ("heal", ["--discard"]), ("scrub", [])])
     @pytest.mark.parametrize(("winner", "loser"), ["ab", "ba"])
-    def test_pool_reads_the_version_chosen_by_resolve(self, spec, alone, winner, loser, flags):
+    def test_pool_reads_the_version_chosen_by_resolve(self, spec, alone, winner, loser, finder, flags):
         for disk in "ab":
             with alone(disk) as vol:
                 replace_file(vol, disk.encode())
 
-        assert main(["heal", spec]) == 1
-        assert main(["heal", "--resolve", f"source={winner}", *flags, f"{spec}:/file"]) == 0
+        assert main([finder, spec]) == 1
+        assert main(["resolve", *flags, f"{spec}:/file", f"source={winner}"]) == 0
         assert main(["heal", spec]) == 0
 
         files = files_of(spec)

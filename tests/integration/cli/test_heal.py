@@ -253,25 +253,11 @@ def test_resolve_hint_warns_when_it_covers_further_conflicts(run: Runner, tmp_pa
     assert (tmp_path / "b/photos/old/x").read_text() == "on a"
 
 
-@pytest.mark.parametrize(
-    ("given", "named"),
-    [
-        (("--resolve", "b"), "source=CHILD"),
-        (("--discard",), "--resolve"),
-        (("--lost", "--versions"), "--discard"),
-        (("--lost", "--verify"), "--discard"),
-        (("--versions", "--verify"), "--discard"),
-        (("--info", "--verify"), "--info"),
-        (("--info", "--resolve", "newest"), "--info"),
-        (("--join",), "--accept"),
-        (("--forget", "b", "--verify"), "--anyway"),
-    ],
-)
-def test_invalid_heal_flag_combination_names_the_valid_usage(run: Runner, given: tuple[str, ...], named: str) -> None:
-    status, out, error = run("heal", *given, "m.vol")
+def test_invalid_rule_error_names_the_valid_ones(run: Runner) -> None:
+    status, out, error = run("resolve", "m.vol", "b")
 
     assert status in (1, 2)
-    assert (out, error.count("\n"), named in error) == ("", 1, True)
+    assert (out, error.count("\n"), "source=CHILD" in error) == ("", 1, True)
 
 
 @on_recommended
@@ -443,8 +429,8 @@ def test_heal_lists_and_counts_every_healed_object(run: Runner, tmp_path: Path) 
     assert run("cp", "-r", "tree", "m.vol:/")[0] == 0
     shutil.rmtree(tmp_path / "b")
 
-    def healed(*arguments: str) -> set[str]:
-        status, out, _ = run("heal", *arguments, "m.vol")
+    def healed(name: str, *arguments: str) -> set[str]:
+        status, out, _ = run(name, "m.vol", *arguments)
         *lines, counts = out.splitlines()
         paths = {line.split()[1] for line in lines if line.startswith("healed ")}
         assert (status, counts) == (0, f"{len(lines)} healed, 0 pending, 0 in conflict, 0 failed")
@@ -452,13 +438,13 @@ def test_heal_lists_and_counts_every_healed_object(run: Runner, tmp_path: Path) 
 
     everything = {f"/tree/{name}" for name in names}
     (tmp_path / "b").mkdir()
-    assert everything <= healed("--accept", "b", "--list")
+    assert everything <= healed("accept", "b", "--list")
     (tmp_path / "b").rename(tmp_path / "gone")
     for name in names:
         (tmp_path / "tree" / name).write_text("new")
     assert run("cp", "-r", "tree", "m.vol:/")[0] == 0
     (tmp_path / "gone").rename(tmp_path / "b")
-    assert everything <= healed()
+    assert everything <= healed("heal")
 
 
 @pytest.mark.parametrize(("full", "named"), [("b", "b"), ("a", "a"), ("b", "")])

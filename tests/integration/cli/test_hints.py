@@ -190,7 +190,7 @@ def test_root_owned_file_on_user_brick_gets_chown_hint(run: Runner, mirror_direc
 
         def healed_by_user() -> str:
             with redirect_stdout(io.StringIO()) as output:
-                status = main(["heal", "--set", f"dir={directory}", "--verify", f"{directory}/m.vol"])
+                status = main(["scrub", "--set", f"dir={directory}", f"{directory}/m.vol"])
             return f"{status}\n{output.getvalue()}"
 
         assert run_unprivileged(healed_by_user)[0] == "0"

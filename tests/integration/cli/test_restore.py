@@ -306,13 +306,13 @@ def test_unreadable_file_on_two_pool_disks_is_not_overwritten(pool, run):
     assert [(pool / disk / file.name).read_text() for disk in "ab"] == ["a", "b"]
 
 
-@pytest.mark.parametrize("flag", ["--accept", "--forget"])
-def test_hints_for_lost_pool_files_put_restore_before_discard(flag, pool, run):
+@pytest.mark.parametrize("name", ["accept", "forget"])
+def test_hints_for_lost_pool_files_put_restore_before_discard(name, pool, run):
     shutil.rmtree("b")
-    if flag == "--accept":
+    if name == "accept":
         os.mkdir("b")
-    run("heal", flag, "b", "v.vol")
-    if flag == "--forget":
+    run(name, "v.vol", "b")
+    if name == "forget":
         write_pool_spec(pool, "a")
 
     for _, output in (run("heal", "v.vol"), run("lost", "v.vol")):

@@ -57,7 +57,8 @@ def test_conflict_copy_keeps_holes(tmp_path, same_gfid):
         with (tmp_path / name / "image").open("wb") as file:
             write_image(file, name.encode())
 
-    assert command("heal", "--verify", "--resolve", "source=a", "v.vol:/image", cwd=tmp_path).returncode == 0
+    assert command("scrub", "v.vol:/image", cwd=tmp_path).returncode == 1
+    assert command("resolve", "v.vol:/image", "source=a", cwd=tmp_path).returncode == 0
     for name in "ab":
         (copy,) = (tmp_path / name).glob("image.conflict-*")
         assert_is_image(copy, b"b")
@@ -95,17 +96,17 @@ sys.exit(main(sys.argv[1:]))
 """
 
 
-@pytest.mark.parametrize("words", [("--verify", "v.vol"), ("--resolve", "source=a", "v.vol:/image")])
+@pytest.mark.parametrize("words", [("scrub", "v.vol"), ("resolve", "v.vol:/image", "source=a")])
 def test_sigterm_stops_the_comparison_of_a_huge_file(tmp_path, words):
     with volgraph.open_sync(spec(tmp_path, "afr")) as volume:
         volume.write_bytes("/image", b"old")
     for name in "ab":
         with (tmp_path / name / "image").open("wb") as file:
             write_image(file, name.encode())
-    if "--resolve" in words:
-        assert command("heal", "--verify", "v.vol", cwd=tmp_path).returncode != 0
+    if "resolve" in words:
+        assert command("scrub", "v.vol", cwd=tmp_path).returncode != 0
 
-    line = [sys.executable, "-c", TERMINATED_WHILE_COMPARING, "heal", *words]
+    line = [sys.executable, "-c", TERMINATED_WHILE_COMPARING, *words]
     done = subprocess.run(line, cwd=tmp_path, capture_output=True, text=True, timeout=HANG_SECONDS)
 
     assert "terminating" in done.stdout

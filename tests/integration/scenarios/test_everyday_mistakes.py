@@ -84,7 +84,7 @@ def test_directory_rename_cycle_fails_with_eio_until_healed() -> None:
 
 
 def test_lookup_detects_conflict_despite_unchanged_size_and_mtime() -> None:
-    """`--resolve` finds conflicts by lookups. So a lookup must see the same conflict as the heal."""
+    """`resolve` finds conflicts by lookups. So a lookup must see the same conflict as the heal."""
     with volgraph.open_sync("p.vol") as vol:
         vol.write_bytes("/trip/2.jpg", b"photo")
     with without("b") as vol:

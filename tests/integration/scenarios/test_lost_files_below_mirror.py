@@ -54,9 +54,9 @@ class Site:
         with self.spec() as spec, volgraph.open_sync(spec) as vol:
             yield vol
 
-    def run(self, *argv, path=""):
+    def run(self, name, *argv, path=""):
         with self.spec() as spec:
-            return main([*argv, f"{spec}:{path}" if path else spec])
+            return main([name, f"{spec}:{path}" if path else spec, *argv])
 
     def lose_disk(self):
         shutil.rmtree("disk")
@@ -142,7 +142,7 @@ def test_recovery_waits_for_offline_replica_with_newer_version(layout, returns, 
     if returns:
         os.rename("offline", "third")
     else:
-        assert site.run("heal", "--forget", "third") == 0
+        assert site.run("forget", "third") == 0
         site.others = ("near",)
     site.assert_heals_to({"g": "newer" if returns else "old"})
 
@@ -194,7 +194,7 @@ def test_discard_waits_for_an_offline_replica(site, capsys):
 def test_discard_proceeds_once_the_offline_replica_is_forgotten(site):
     site.lose_disk()
     with near_offline():
-        assert site.run("heal", "--forget", "near") == 0
+        assert site.run("forget", "near") == 0
         site.run("lost", "--discard")
     assert files_in("names") == {}
 

@@ -268,7 +268,7 @@ def test_omitting_disk_with_files_from_spec_degrades_pool(root: Path) -> None:
 
 def test_unknown_disk_error_lists_valid_names(root: Path) -> None:
     (root / "all.vol").write_text(SPEC)
-    wrong = command("heal", "all.vol", "--accept", "bb", cwd=root)
+    wrong = command("accept", "all.vol", "bb", cwd=root)
     assert "'bb'" in wrong.stderr
     assert "a, b" in wrong.stderr
 
@@ -278,7 +278,7 @@ def test_status_reports_lost_files_until_they_are_unlinked(root: Path) -> None:
     (root / "b").rename(root / "dead")
     (root / "b").mkdir()
     (root / "all.vol").write_text(SPEC)
-    command("heal", "all.vol", "--accept", "b", cwd=root)
+    command("accept", "all.vol", "b", cwd=root)
     assert "files may be lost" in status(root)
     with volgraph.open_sync(pool_on(root)) as volume:
         for name in lost:
@@ -291,23 +291,23 @@ def test_lost_discard_removes_entries_of_all_lost_files(root: Path, capsys: pyte
     (root / "all.vol").write_text(SPEC)
     lost, spec = on_b(root), str(root / "all.vol")
 
-    def heal(*options: str) -> tuple[int, list[str], str]:
-        status = main(["heal", *options, spec])
+    def run(name: str, *options: str) -> tuple[int, list[str], str]:
+        status = main([name, spec, *options])
         output = capsys.readouterr()
         return status, output.out.splitlines(), output.err
 
     (root / "b").rename(root / "dead")
     (root / "b").mkdir()
-    assert heal("--lost", "--discard")[:2] == (1, [])  # the disk may only be unmounted
-    _, output, _ = heal("--accept", "b")
+    assert run("lost", "--discard")[:2] == (1, [])  # the disk may only be unmounted
+    _, output, _ = run("accept", "b")
     assert output[-1].endswith(f": volgraph lost --discard {spec}")
-    code, listed, _ = heal("--lost")
+    code, listed, _ = run("lost")
     assert (code, listed[-1]) == (0, f"{len(lost)} lost")
     assert [line.split()[:2] for line in listed if line.startswith("lost")] == [["lost", f"/{name}"] for name in lost]
     with volgraph.open_sync(pool_on(root)) as volume:
         volume.unlink(f"/{lost[0]}")
         volume.write_bytes(f"/{lost[0]}", b"written anew")
-    assert heal("--lost", "--discard")[1][-1] == f"{len(lost) - 1} discarded"
+    assert run("lost", "--discard")[1][-1] == f"{len(lost) - 1} discarded"
 
     with volgraph.open_sync(pool_on(root)) as volume:
         assert volume.read_bytes(f"/{lost[0]}") == b"written anew"
@@ -361,7 +361,7 @@ def test_conflict_in_child_mirror_is_not_a_stray(tmp_path: Path) -> None:
     assert anyio.run(found_by_heals) == []
 
 
-@pytest.mark.parametrize("then", [("--accept", "a1"), ("--verify",), ("--lost", "--discard")], ids=" ".join)
+@pytest.mark.parametrize("then", [("accept", "a1"), ("scrub",), ("lost", "--discard")], ids=" ".join)
 def test_pool_recovers_lost_files_from_its_mirror(then: tuple[str, ...], tmp_path: Path) -> None:
     spec = tmp_path / "two.vol"
     disks = [side + part for side in "ab" for part in "12n"]
@@ -379,13 +379,13 @@ def test_pool_recovers_lost_files_from_its_mirror(then: tuple[str, ...], tmp_pat
             volume.write_bytes(f"/d/{name}", data)
     on_a1 = list((tmp_path / "a1" / "d").iterdir())
     assert on_a1
-    if "--accept" in then:
+    if "accept" in then:
         (tmp_path / "a1").rename(tmp_path / "dead")
         (tmp_path / "a1").mkdir()
     else:
         for path in on_a1:
             path.unlink()
-    assert main(["heal", *then, str(spec)]) == 0
+    assert main([then[0], str(spec), *then[1:]]) == 0
     assert {path.name: path.read_bytes() for path in tmp_path.glob("a[12]/d/*")} == files
     with volgraph.open_sync(spec) as volume:
         assert volume.health().sentence == "healthy"
