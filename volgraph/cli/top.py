@@ -96,10 +96,8 @@ async def _frames(runner: Runner, failures: list[OSError]) -> AsyncGenerator[Fra
                     reply = await ask()
                 if wait.cancelled_caught:
                     raise refusal(errno.ETIMEDOUT, f"pid {runner.pid} does not reply")
-                if reply is None or (sent := Fields.of(reply).get("traffic", dict, None)) is None:
-                    fact = f"pid {runner.pid} runs an earlier release of volgraph, which has no profile"
-                    raise refusal(errno.EOPNOTSUPP, fact, Remedy("restart it with this release"))
-                total, role = Traffic.from_json(sent), Fields(reply).get("role", str, "")
+                fields = Fields.of(reply)
+                total, role = Traffic.from_json(fields.get("traffic", dict, {})), fields.get("role", str, "")
                 yield Frame(runner.pid, role, total if earlier is None else total.since(earlier))
                 earlier = total.snapshot
     except OSError as error:
@@ -112,8 +110,7 @@ def _nothing_to_watch(name: str) -> OSError:
 
     in_python = Remedy("to profile a Python program, use Volume.profile")
     if is_mount(name):
-        fact = "its process has exited, runs an earlier release, or is not volgraph mount"
-        return refusal(errno.ESRCH, f"{name}: {fact}", in_python)
+        return refusal(errno.ESRCH, f"{name}: its process has exited, or is not volgraph mount", in_python)
     if os.path.isdir(name):
         return refusal(errno.EINVAL, f"{name}: no volume is mounted here", Remedy("name a mount point or a spec"))
     if not name.startswith(SCHEME) and not os.path.exists(name):

@@ -420,7 +420,7 @@ async def expiry_in_runners(name: str) -> list[tuple[int, Problem]]:
     found = []
     for runner in runners_of(name):
         with best_effort(log), anyio.move_on_after(QUERY_SECONDS):
-            if isinstance(reply := await runner.ask("expiry"), list):  # an earlier release does not know the request
+            if isinstance(reply := await runner.ask("expiry"), list):
                 found += [(runner.pid, problem_from_json(each)) for each in reply]
     return found
 

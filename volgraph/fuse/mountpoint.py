@@ -221,7 +221,7 @@ def _call(name: str, *args: object) -> None:
 # A dead mount fails every call, and so keeps applications from writing to the bare directory below it.
 
 PROBE_KEY = "system.volgraph"
-"""An xattr that the kernel passes on without a permission check, and that every release refuses without a fop."""
+"""An xattr that the kernel passes on without a permission check, and that the mount refuses without a fop."""
 PROBE_SECONDS = 2.0
 LOCK_SECONDS = 5.0
 

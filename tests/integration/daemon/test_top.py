@@ -130,8 +130,8 @@ async def test_top_redraws_only_on_a_terminal_and_escapes_peer_text(tmp_path, to
 @pytest.mark.parametrize(
     ("reply", "message"),
     [
-        (b"null\n", "earlier release"),
-        (b'{"verdict": "healthy"}\n', "earlier release"),
+        (b"null\n", "malformed"),
+        (b'{"verdict": "healthy"}\n', "invalid"),
         (b'{"traffic": {"snapshot": {}}}\n', "invalid"),
         (b"[\n", "malformed"),
         (b"", "exited"),
