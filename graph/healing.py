@@ -98,7 +98,7 @@ class HealCode(StrEnum):
     BLOCKED = "blocked"
     """Another directory must be healed first, because an entry has to move there."""
     UNSUPPORTED = "unsupported"
-    """The item stands for a whole node, which does not implement `Healable` or whose server is too old."""
+    """The item stands for a whole node, which does not implement `Healable`."""
 
 
 @define

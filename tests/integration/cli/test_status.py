@@ -25,6 +25,8 @@ from tests.support.waiting import HANG_SECONDS
 from volgraph import Health, NodeStatus, Volume
 from volgraph.admin.health import judge
 from volgraph.fuse.mountpoint import TYPE, MountPoint
+from volgraph.graph.admin import Diagnosable
+from volgraph.graph.status import Code, Problem
 from volgraph.graph.status.tree import row_text
 from volgraph.graph.xdata import SUSPECT_KEY
 from volgraph.text import SpecWords, human

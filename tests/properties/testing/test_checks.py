@@ -89,7 +89,7 @@ def test_stack_containing_mirror_passes_conformance_suite():
     result = testing.check_conformance(lambda child: Afr("mirror", [Memory("other"), child]), examples=1)
 
     assert result.contracts > 100
-    assert "open_fds_are_counted" in result.inapplicable
+    assert "stat_reports_open_fd_count_in_xdata" in result.inapplicable
 
 
 def test_misspelt_contract_declaration_is_refused_with_suggestion():
@@ -178,7 +178,7 @@ def test_declared_journal_loss_skips_journal_contracts():
 
     result = testing.check_conformance(lambda child: Declared("leg", [child]), only=journal.contracts)
 
-    assert "the_journal_outlives_its_directory" in result.inapplicable
+    assert "journal_survives_removal_of_its_directory" in result.inapplicable
 
 
 @pytest.mark.nightly

@@ -36,7 +36,7 @@ log = get_logger("unify")
 
 _HEADER = struct.Struct(">B16s16s16sB")
 _NAMES, _BYTES = 1, 2
-"""The kinds of intent: entry operation and migration. The first release understands only `_NAMES`."""
+"""The kinds of intent: entry operation and migration."""
 
 
 @define

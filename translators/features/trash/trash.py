@@ -291,8 +291,8 @@ class Trash(ChangeHook, Placed):
 
     ignored_options: ClassVar[frozenset[str]] = frozenset(("trash-internal-op",))
     changed_contracts: ClassVar[Mapping[str, str]] = {  # by `Contract.name`, with which programs compare the keys
-        "unlink_takes_the_name_away": "a removed file keeps its gfid in the trash",
-        "an_unlinked_file_is_reached_by_its_gfid_as_long_as_somebody_has_it_open": "it is also reached afterwards",
+        "unlink_of_last_link_removes_entry_and_object": "a removed file keeps its gfid in the trash",
+        "unlinked_file_is_readable_by_gfid_until_closed": "it is also reached afterwards",
     }
 
     _batches: dict[int, _Batch] = attrs.field(init=False, factory=dict, repr=False)

@@ -20,7 +20,7 @@ The generation advances after the changes it covers. Otherwise a backup taken in
 without the changes, and would go undetected.
 
 No clock or lock is needed, because every recorded number was true and numbers only grow. Some clients write without
-advancing the generation: older releases, GlusterFS clients and killed processes. The next client that writes advances
+advancing the generation: GlusterFS clients and killed processes. The next client that writes advances
 it for them. GlusterFS bricks have no generation numbers.
 """
 
