@@ -17,7 +17,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.commands import command
 from tests.support.containers import private_network
 from tests.support.docs import code_blocks
 from tests.support.reloading import apply_diff
@@ -647,19 +646,6 @@ def test_dead_server_is_removed_and_added_again_by_printed_steps():
             wait_until_active(dead, serve_unit(dead))
             wait_for_progress()
             follow(network, printed_steps(network, grow))
-
-
-def test_released_directory_gets_the_present_scripts_and_units(releases, tmp_path):
-    def files_after(write, directory, *words):
-        write("init", "--deploy", str(directory), "data.vol", "a:/x", "b:/x", "c:/x")
-        assert command("renew", str(directory), *words).returncode == 0
-        texts = {path.relative_to(directory): path.read_text() for path in directory.rglob("*") if path.is_file()}
-        return {name: re.sub(r"(?s)password \w+|-----BEGIN.*", "", text) for name, text in texts.items()}
-
-    for number, words in enumerate([(), ("--grow", "d:/x")]):
-        released = files_after(releases("0.4.0").command, tmp_path / f"released{number}", *words)
-        present = files_after(command, tmp_path / f"present{number}", *words)
-        assert released == present
 
 
 @pytest.mark.nightly

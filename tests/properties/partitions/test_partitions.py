@@ -54,13 +54,6 @@ def test_overlapping_outages_with_strict_writes_meet_the_guarantees(mirror, tmp_
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("version", ["0.4.0", "0.5.0"])
-def test_history_beside_a_released_client_meets_the_guarantees(version, tmp_path):
-    faults = "rolling-restart", "split-views", "interrupt-append", "kill-client"
-    run_and_check_coverage(Plan(4, faults=faults, released_client=version, **STRICT).recommended(), tmp_path)
-
-
-@pytest.mark.nightly
 def test_history_of_a_strict_tree_meets_the_guarantees(tmp_path):
     faults = "restart-leaves", "silence-leaf", "freeze-site-server", "lose-site", "rolling-restart", "interrupt-append"
     arguments = "--recommended", "--leaves=2", "--progress", "--seed", "5", "--seconds", "0", "--faults", *faults

@@ -21,7 +21,6 @@ def parse_arguments(argv):
     parser.add_argument("--mount", nargs="*", metavar="FLAG", help="work through mounts with these flags (as root)")
     parser.add_argument("--recommended", action="store_true", help="set the options of the recommended mirror")
     parser.add_argument("--leaves", type=int, default=0, choices=range(6), help="run three sites of that many leaves")
-    parser.add_argument("--released-client", choices=["0.4.0", "0.5.0"], help="run one of the clients on this release")
     parser.add_argument("--strict-reads", action="store_true", help="set the option, and check its guarantees")
     parser.add_argument("--strict-writes", action="store_true", help="set the option, and let outages overlap")
     parser.add_argument("--progress", action="store_true", help="check that calls with a majority succeed")

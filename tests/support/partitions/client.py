@@ -5,7 +5,7 @@ It reads commands from stdin, records each in its history, and exits at EOF:
 - `run` waits until the mirror uses all replicas, and starts the workloads unless they are running.
 - `pause` lets each workload finish its step. Files stay open. Its result is the number of lock-free reads by kind.
 
-Each period in which the mirror does not use a replica is recorded as `offline`. Releases since 0.4.0 run this module.
+Each period in which the mirror does not use a replica is recorded as `offline`.
 """
 
 import errno
@@ -23,6 +23,7 @@ from pathlib import Path
 import anyio
 
 import volgraph
+from tests.support.lock_free_reads import counting_lock_free_reads
 from tests.support.partitions.history import Recorder
 from tests.support.partitions.mounted import mounted_workloads
 from tests.support.partitions.replicas import active_replicas, all_replicas
@@ -85,9 +86,9 @@ class Client:
 
 
 def counting_reads(plan):
-    if plan["released_client"] or not (plan["strict_writes"] and plan["strict_reads"]):
+    if not (plan["strict_writes"] and plan["strict_reads"]):
         return nullcontext({})
-    return pkgutil.resolve_name("tests.support.lock_free_reads:counting_lock_free_reads")()
+    return counting_lock_free_reads()
 
 
 async def next_command():
@@ -130,7 +131,6 @@ if __name__ == "__main__":
     spec, history, plan = Path(sys.argv[1]), Path(sys.argv[2]), json.loads(sys.argv[3])
     logging.basicConfig(level=logging.INFO)
     logging.root.handlers[0].setFormatter(MonotonicFormatter(logging.BASIC_FORMAT))
-    assert Path(volgraph.__file__).is_relative_to(Path.cwd()) or not plan["released_client"], volgraph.__file__
     planted = pkgutil.resolve_name(plan["planted_bug"]) if plan["planted_bug"] else nullcontext
     with planted(), counting_reads(plan) as counts:
         anyio.run(main, spec, history, plan, counts)

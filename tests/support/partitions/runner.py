@@ -39,7 +39,6 @@ from tests.support.partitions.workloads import (
     value_in,
 )
 from tests.support.paths import ROOT
-from tests.support.releases.checkouts import Checkout, extract
 from tests.support.scenarios.serving import ServerProcess
 from tests.support.waiting import HANG_SECONDS
 from volgraph.testing.simulation.progress import Downtime
@@ -67,7 +66,6 @@ class Plan:
     mount: tuple[str, ...] | None = None  # if set, the clients work through mounts with these flags
     wait_for_heal: bool = True  # after each fault, as the default write rules need; otherwise after each repetition
     planted_bug: str | None = None  # `module:function` of a context manager that patches each client process
-    released_client: str | None = None  # the version that the last client runs
     leaves: int = 0  # if set, the mirror is a tree with that many leaves at each site, which needs `strict_writes`
     ping_timeout: float | None = PING_TIMEOUT  # None leaves that and the lease at their defaults, as a deployment does
 
@@ -110,11 +108,6 @@ class ClientProcess:
         self._names = (f"{label}{number}" for number in itertools.count())
         self._spec = directory / f"{label}.vol"
         self._spec.write_text(mirror_spec(replica_ports(plan, links), *options, ping=plan.ping_timeout))
-        self._source, self._spawn = ROOT, start_python
-        if plan.released_client:
-            self._source, self._spawn = directory / "release", subprocess.Popen
-            extract(Checkout(plan.released_client, self._source))
-            (self._source / "tests").symlink_to(ROOT / "tests")
         self.start()
 
     def start(self):
@@ -123,7 +116,7 @@ class ClientProcess:
         plan = json.dumps(attrs.asdict(self._plan))
         command = [sys.executable, "-m", "tests.support.partitions.client", self._spec, history, plan]
         with (self._directory / f"{self.name}.log").open("wb") as log:
-            self.process = self._spawn(command, bufsize=0, cwd=self._source, stdin=subprocess.PIPE, stderr=log)
+            self.process = start_python(command, bufsize=0, cwd=ROOT, stdin=subprocess.PIPE, stderr=log)
 
     def kill(self):
         if self.process is not None:
@@ -165,8 +158,7 @@ class Run(ExitStack):
         for label, preferred in zip("xyz", REPLICAS, strict=True):  # whichever server is stale, a client prefers it
             links = {name: self.enter_context(Relay(self.servers[name].port)) for name in REPLICAS}
             options = reads, writes, f"read-subvolume {self.behind(preferred)[0]}", *self.plan.options
-            plan = self.plan if label == "z" else attrs.evolve(self.plan, released_client=None)
-            self.clients.append(ClientProcess(plan, self.directory, label, links, options))
+            self.clients.append(ClientProcess(self.plan, self.directory, label, links, options))
             self.callback(self.clients[-1].kill)
         self.command("run")
         self.wait_for_progress(self.clients)

@@ -30,9 +30,16 @@ COMMITS = {
     "0.6.0": "154da2b3",
 }
 """By version. The third release also reports 0.2.0, so a local version label distinguishes it here."""
+FIRST, THIRD, LAST = (list(COMMITS)[index] for index in (0, 2, -1))
 SCRIPTS = Path(__file__).parent
 COMMAND = "import runpy; runpy.run_module('volgraph', run_name='__main__', alter_sys=True)"
 EXIT_SECONDS = 120
+
+
+def since(version):
+    """Return that version and all later ones."""
+    versions = tuple(COMMITS)
+    return versions[versions.index(version) :]
 
 
 class ForkServer:
@@ -142,10 +149,6 @@ class Checkout:
         directory.mkdir(exist_ok=True)
         brick = volume(name, "storage/posix", {"directory": directory})
         return self.serve_volume(directory.with_suffix(".vol"), brick, name, port)
-
-    def surface(self):
-        """Return the public names, options, commands and flags, as `surface.py` finds them."""
-        return json.loads(self.python((SCRIPTS / "surface.py").read_text()))
 
     @property
     def entry_points(self):
