@@ -60,7 +60,6 @@ nav:
       - guide/reload.md
       - guide/strict-writes.md
       - guide/troubleshooting.md
-      - upgrading.md
       - repository/CHANGELOG.md
   - Reference:
       - Python API:
@@ -73,7 +72,6 @@ nav:
           - reference/api/types.md
           - reference/api/admin.md
           - reference/api/testing.md
-          - reference/api/retired.md
       - Translators:
           - Overview: reference/translators/README.md
           - reference/translators/cluster-afr.md

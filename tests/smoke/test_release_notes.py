@@ -1,9 +1,10 @@
-"""Only docs/upgrading.md and the changelog discuss earlier releases. The other pages state the present."""
+"""Only the changelog discusses earlier releases. The other pages state the present."""
 
 import re
 
 import volgraph
 from tests.support.paths import ROOT
+from tests.support.releases.checkouts import COMMITS
 
 EARLIER_RELEASE = re.compile(
     r"(?<![\w.-])0\.\d+\.0(?!\.?\d)"  # a version, but not a part of an IP address or a file name
@@ -12,7 +13,7 @@ EARLIER_RELEASE = re.compile(
     r"|\bversions?\s+of\s+volgraph\b",
     re.IGNORECASE,
 )
-EXEMPT = {"upgrading.md", "CHANGELOG.md", "CONTRIBUTING.md"}  # the last describes the compatibility tests
+EXEMPT = {"CHANGELOG.md", "CONTRIBUTING.md"}  # the latter states what a release promises
 
 
 def test_only_the_release_notes_mention_earlier_releases() -> None:
@@ -32,3 +33,12 @@ def test_changelog_starts_with_this_version_and_has_one_line_for_each_change() -
 
     assert lines[0].split()[0] == volgraph.__version__
     assert [line for line in lines[1:] if line and not line.startswith(("#", "- "))] == []
+
+
+def test_each_release_opens_with_its_upgrade_steps_and_has_its_stored_data_tested() -> None:
+    sections = re.findall(r"^## (\S+).*\n\n(.*)", (ROOT / "CHANGELOG.md").read_text("utf-8"), re.MULTILINE)
+    current, *released = (version for version, _ in sections)
+
+    assert {first_line for _, first_line in sections} == {"### Upgrade"}
+    assert set(released) <= COMMITS.keys()
+    assert current not in COMMITS
