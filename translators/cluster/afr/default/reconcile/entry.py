@@ -190,7 +190,7 @@ class Directory:
     def is_fully_journaled(self, child: int) -> bool:
         """Return whether the journal lists every change that the replica has missed here.
 
-        GlusterFS clients store only the counters, as early releases did. A resyncing replica may have been rolled back, and
+        GlusterFS and early releases store only the counters. A resyncing replica may have been rolled back, and
         a suspect one may have lost any change.
         """
         return child in self.journaled and child not in self.resyncing and child not in self.suspects
