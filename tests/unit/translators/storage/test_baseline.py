@@ -125,13 +125,14 @@ async def test_truncated_baseline_database_gives_no_wrong_baseline_and_recovers(
         await store_baseline(bench.brick, gfid, baseline)
     file = tmp_path / ".glusterfs" / records.FILE_NAME
     whole = file.read_bytes()
+    stored = (baseline, attrs.evolve(baseline, rested=True))  # the file comes to rest if the test is slow
     for size in (0, 1, 99, 100, 4096, 5000, len(whole) - 4096, len(whole) - 1):
         file.write_bytes(whole[:size])
         async with running(tmp_path, mode) as bench:
-            assert (await state(bench.brick, gfid)).last in (None, baseline)
+            assert (await state(bench.brick, gfid)).last in (None, *stored)
         async with running(tmp_path, mode) as bench:
             await store_baseline(bench.brick, gfid, baseline)
-            assert (await state(bench.brick, gfid)).last == baseline
+            assert (await state(bench.brick, gfid)).last in stored
 
 
 @pytest.mark.parametrize("mode", MODES)
