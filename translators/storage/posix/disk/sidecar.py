@@ -41,14 +41,14 @@ FORMAT = 1
 """The schema version, stored as `user_version`."""
 
 _SCHEMA = """
-CREATE TABLE IF NOT EXISTS objects (
+CREATE TABLE objects (
     gfid BLOB PRIMARY KEY, kind INTEGER NOT NULL, ino INTEGER NOT NULL UNIQUE,
     parent BLOB NOT NULL, name BLOB NOT NULL, other_parent BLOB, other_name BLOB
 ) WITHOUT ROWID;
-CREATE TABLE IF NOT EXISTS xattrs (
+CREATE TABLE xattrs (
     gfid BLOB NOT NULL, key BLOB NOT NULL, value BLOB NOT NULL, PRIMARY KEY (gfid, key)
 ) WITHOUT ROWID;
-CREATE TABLE IF NOT EXISTS lent (gfid BLOB PRIMARY KEY, mode INTEGER NOT NULL, wider INTEGER NOT NULL) WITHOUT ROWID;
+CREATE TABLE lent (gfid BLOB PRIMARY KEY, mode INTEGER NOT NULL, wider INTEGER NOT NULL) WITHOUT ROWID;
 """
 _ERRNO = {sqlite3.SQLITE_FULL: errno.ENOSPC, sqlite3.SQLITE_READONLY: errno.EROFS}
 _DAMAGED = frozenset((sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CORRUPT))
@@ -101,12 +101,12 @@ class SidecarMetadata(InodeMetadata):
     def _create_schema(self) -> None:
         """Create the tables of a new database, or check those of an existing one."""
         found = self._database.execute("PRAGMA user_version").fetchone()[0]
+        there = {row[0] for row in self._database.execute("SELECT name FROM sqlite_schema WHERE type = 'table'")}
         if found == FORMAT:
-            there = {row[0] for row in self._database.execute("SELECT name FROM sqlite_schema WHERE type = 'table'")}
             if _TABLES - there:
                 raise _damaged(f"it has no table {', '.join(sorted(_TABLES - there))}")
             return
-        if found:
+        if found or there:
             raise _unusable(
                 errno.EINVAL,
                 f"the database has format {found}, and this version of volgraph supports only {FORMAT}",
