@@ -7,13 +7,11 @@ frames. This module also defers termination signals while a transaction ends.
 from __future__ import annotations
 
 import asyncio
-import errno
 import signal
 import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import wraps
 from inspect import CO_COROUTINE
 from types import CodeType, FrameType, ModuleType
 from typing import Any
@@ -23,7 +21,6 @@ from fsspec.core import get_fs_token_paths, open_files
 from volgraph.graph import host
 from volgraph.graph.runtime.futures import running_loop
 
-from ..errors import TRIES_MAX
 from .urls import flag
 
 # --- the thread or task that began a transaction ----------------------------------------------------------------------
@@ -136,7 +133,7 @@ def _arguments(function: Callable[..., Any]) -> dict[str, Any]:
     return {}
 
 
-# --- pyarrow: worker threads and consistent listings ------------------------------------------------------------------
+# --- pyarrow: worker threads ------------------------------------------------------------------------------------------
 # pyarrow writes a dataset from native threads, which have no context variables. The only link to the thread that waits
 # for them is the handler object that pyarrow wraps around the file system.
 
@@ -164,26 +161,6 @@ def _wraps(module: ModuleType, value: object, handler: object) -> bool:
     if isinstance(value, module.SubTreeFileSystem):
         return _wraps(module, value.base_fs, handler)
     return isinstance(value, module.PyFileSystem) and value.handler is handler
-
-
-def consistent_find(find: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap `find` so that pyarrow gets either ENOENT or the full listing of one and the same directory.
-
-    fsspec's `find` treats a missing directory as empty. If another client moved it during the listing, pyarrow would
-    read a table with some or all rows missing.
-    """
-
-    @wraps(find)
-    def found(fs: Any, path: str, *args: Any, **kwargs: Any) -> Any:
-        if sys._getframe(1).f_globals.get("__name__") != "pyarrow.fs":
-            return find(fs, path, *args, **kwargs)
-        for _ in range(TRIES_MAX):
-            before, listing = fs.info(path)["ino"], find(fs, path, *args, **kwargs)
-            if fs.info(path)["ino"] == before:
-                return listing
-        raise OSError(errno.ESTALE, "Replaced repeatedly while it was being listed: read it later", path)
-
-    return found
 
 
 # --- deferred signals -------------------------------------------------------------------------------------------------

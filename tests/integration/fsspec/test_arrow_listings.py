@@ -1,4 +1,4 @@
-"""What pyarrow lists while another process replaces a table."""
+"""What pyarrow and `find` list while another process replaces a table."""
 
 from contextlib import closing
 
@@ -16,9 +16,7 @@ def fs(tmp_path, mirror_kind):
         yield opened
 
 
-@pytest.mark.parametrize("is_replaced", [True, False], ids=["replaced", "removed"])
-@pytest.mark.parametrize(("moment", "mirror_kind"), [("/t", DEFAULT), ("/t/c=1", RECOMMENDED)], ids=str)
-def test_pyarrow_never_lists_part_of_concurrently_moved_table(fs, monkeypatch, moment, is_replaced):
+def move_table_while_listed(fs, monkeypatch, moment, is_replaced):
     fs.pipe({"/t/c=0/old": b"", "/t/c=1/old": b"", "/new/c=2/new": b""})
     real = fs._list_directory
 
@@ -29,13 +27,47 @@ def test_pyarrow_never_lists_part_of_concurrently_moved_table(fs, monkeypatch, m
                 await fs._mv("/new", "/t")
         return await real(path, *how)
 
+    monkeypatch.setattr(fs, "_list_directory", moved_first)
+
+
+@pytest.mark.parametrize("is_replaced", [True, False], ids=["replaced", "removed"])
+@pytest.mark.parametrize(("moment", "mirror_kind"), [("/t", DEFAULT), ("/t/c=1", RECOMMENDED)], ids=str)
+def test_pyarrow_never_lists_part_of_concurrently_moved_table(fs, monkeypatch, moment, is_replaced):
     def files():
         found = arrow.PyFileSystem(arrow.FSSpecHandler(fs)).get_file_info(arrow.FileSelector("/t", recursive=True))
         return [each.path for each in found if each.is_file]
 
-    monkeypatch.setattr(fs, "_list_directory", moved_first)
+    move_table_while_listed(fs, monkeypatch, moment, is_replaced)
     if is_replaced:
         assert files() == ["/t/c=2/new"]
     else:
         with pytest.raises(FileNotFoundError):
             files()
+
+
+@pytest.mark.parametrize("mirror_kind", [RECOMMENDED], ids=str)
+def test_pyarrow_gets_error_if_table_is_moved_just_before_its_listing(fs, monkeypatch):
+    fs.pipe("/t/c=0/old", b"")
+
+    def moved_afterwards(path):
+        monkeypatch.undo()
+        is_directory = fs.isdir(path)
+        fs.mv("/t", "/old")
+        return is_directory
+
+    monkeypatch.setattr(fs, "isdir", moved_afterwards)
+    with pytest.raises(FileNotFoundError):
+        arrow.PyFileSystem(arrow.FSSpecHandler(fs)).get_file_info(arrow.FileSelector("/t", recursive=True))
+
+
+@pytest.mark.parametrize("is_replaced", [True, False], ids=["replaced", "removed"])
+@pytest.mark.parametrize("mirror_kind", [RECOMMENDED], ids=str)
+def test_find_never_lists_part_of_concurrently_moved_directory(fs, monkeypatch, is_replaced):
+    move_table_while_listed(fs, monkeypatch, "/t/c=1", is_replaced)
+    assert fs.find("/t") == (["/t/c=2/new"] if is_replaced else [])
+
+
+@pytest.mark.parametrize("mirror_kind", [RECOMMENDED], ids=str)
+def test_missing_directory_is_empty_for_find_and_glob(fs):
+    assert fs.find("/none") == fs.find("/none", withdirs=True) == fs.glob("/none/**") == []
+    assert fs.find("/none", detail=True) == {}
