@@ -50,9 +50,12 @@ class FaultyLink(FaultInjector):
     """Whether `mknod` may carry the file's contents. GlusterFS bricks do not support that."""
 
     def features(self, inherited: Features) -> Features:
-        """Keep the watches, as a connection does."""
-        watches = ("watches", "name_watches")
-        return inherited.only("inline_contents", *watches) if self.inline_contents else inherited.only(*watches)
+        return inherited.only("inline_contents") if self.inline_contents else inherited.only()
+
+    def _current_features(self) -> Features:
+        """Keep the watches, as a connection does. A plugin's `features` cannot."""
+        below = self.child._current_features()
+        return super()._current_features()._replace(watches=below.watches, name_watches=below.name_watches)
 
     def relay(self, fop: Any, *args: Any, **kwargs: Any) -> Any:
         name, args = fop.__name__, (attrs.evolve(args[0], client=self._caller(args[0].client)), *args[1:])

@@ -132,7 +132,7 @@ class OptedIn(Counting):
 
 
 def test_subclass_overriding_fop_does_not_inherit_opt_in():
-    assert offered(OptedIn("node", [Leaf("leaf")])) == MASKED_BY.keys()
+    assert offered(OptedIn("node", [Leaf("leaf")])) == MASKED_BY.keys() - {"plain_reads", "name_watches"}
     assert "resolve" not in offered(overriding(OptedIn, "lookup")("node", [Leaf("leaf")]))
 
 

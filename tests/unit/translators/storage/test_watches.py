@@ -215,6 +215,13 @@ async def test_invalid_poll_is_refused(brick):
 # --- layers and servers -----------------------------------------------------------------------------------------------
 
 
+class DeclaringHeader(Header):
+    """Claims every fast path, although it moves data."""
+
+    def features(self, inherited):
+        return inherited
+
+
 @pytest.mark.parametrize(
     "layer", [Translator, DelayGen, ErrorGen, Exchange, FaultInjector, Framed, Gate, IoStats, ReadOnly, Trace, Utime]
 )
@@ -223,7 +230,7 @@ def test_layer_keeps_the_feature_of_its_child(layer):
     assert not features_of(layer("top", [Header("header", [Memory("brick")])])).watches
 
 
-@pytest.mark.parametrize("layer", [Header, Shard])
+@pytest.mark.parametrize("layer", [Header, DeclaringHeader, Shard])
 async def test_layer_that_moves_data_is_not_watched_through_a_server(layer):
     volume = layer("volume", [brick := Memory("brick")])
     async with watching(wired(volume)) as watch:
