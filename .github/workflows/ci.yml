@@ -30,7 +30,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          fetch-depth: 0 # the compatibility tests take earlier releases from the history
+          fetch-depth: 0 # the tests of stored data take earlier releases from the history
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:

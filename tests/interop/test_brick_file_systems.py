@@ -100,7 +100,7 @@ def test_btrfs_properties_are_invisible_and_do_not_conflict(metadata: str) -> No
 
 
 def test_mirror_ignores_exposed_xfs_acl_alias(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A server of an earlier release exposes it."""
+    """A GlusterFS server exposes it."""
     monkeypatch.setattr("volgraph.translators.storage.posix.disk.metadata.is_visible_xattr", bool)
     with file_system("b", "xfs"), volgraph.open_sync(write_spec()) as vol:
         vol.write_bytes("/f", b"data")

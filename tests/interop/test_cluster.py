@@ -381,9 +381,8 @@ def test_unsupported_volume_is_refused_with_reason(
         cluster.gluster("volume", "delete", volume.name)
 
 
-def test_status_has_no_warning_about_real_bricks(photos: Volume, capsys: pytest.CaptureFixture[str]) -> None:
+def test_status_of_real_bricks_is_healthy(photos: Volume) -> None:
     assert main(["status", photos.url]) == 0
-    assert "first release" not in capsys.readouterr().out
 
 
 def test_active_glusterfs_writer_does_not_degrade_health(photos: Volume, monkeypatch: pytest.MonkeyPatch) -> None:

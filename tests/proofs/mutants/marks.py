@@ -126,7 +126,7 @@ def checkpoints_while_a_pre_op_waits(real, durability, are_missing):
     return stored
 
 
-def released_server_takes_over(real, marks, kept):
+def server_without_marks_takes_over(real, marks, kept):
     real(marks, kept)
     marks._owner.sync()
     marks.clear()
@@ -244,6 +244,6 @@ MARKS = (
         "M14",
         "the marks are believed after a server that has not kept them",
         wrapping(lockfile, "_read", lambda real, *args: (record := real(*args)) and {**record, "recent-1": "1"}),
-        by_power_losses(wrapping(DiskRecentChanges, "run_checkpoint", released_server_takes_over)),
+        by_power_losses(wrapping(DiskRecentChanges, "run_checkpoint", server_without_marks_takes_over)),
     ),
 )

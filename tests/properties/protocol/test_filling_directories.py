@@ -20,7 +20,6 @@ from volgraph.translators.protocol.client.connection import Calls
 from volgraph.translators.protocol.server.fds import ServedFds
 from volgraph.translators.protocol.wire import rpc
 from volgraph.translators.protocol.wire.extensions import CHAIN, RELEASES, RELEASES_MAX, encode_releases
-from volgraph.translators.protocol.wire.handshake import RELEASES_KEY, Limits
 from volgraph.translators.protocol.wire.procedures import PROCEDURES
 from volgraph.translators.protocol.wire.xdr import opaque
 
@@ -386,17 +385,6 @@ async def test_closing_graph_releases_deferred_fds(strict):
         two.afr.release(fd)
         assert fd.slots
     assert not fd.slots
-
-
-@both_protocols
-async def test_server_without_the_extension_gets_single_releases(strict, sent, open_fds, monkeypatch):
-    as_options = Limits.as_options
-    monkeypatch.setattr(Limits, "as_options", lambda self: {**as_options(self), RELEASES_KEY: 0})
-    async with two_mounts(strict) as (one, _, _):
-        assert not features_of(one.afr).lazy_close
-        await one.fill()
-        await anyio.sleep(0.6)
-        assert (sent["release"], sent[RELEASES], open_fds()) == (3, 0, 0)
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,7 @@
 """A model of rules 53 to 56: one copy on one brick, its mark, and the checkpoints that remove the mark.
 
-A copy that has lost a change must be unverified. Changes, faults and restarts are unlimited, and a released server,
-which keeps no marks, may take over at any start. Run it to search the rules and each wrong version:
+A copy that has lost a change must be unverified. Changes, faults and restarts are unlimited, and a server that
+keeps no marks may take over at any start. Run it to search the rules and each wrong version:
 
     python -m tests.support.models.strict_marks
 """
@@ -25,7 +25,7 @@ WRONG_VERSIONS = {
     "retried-syncfs": "unmark after the next syncfs, which no longer reports the failure",
     "unmark-unverified": "unmark an unverified copy",
     "restart-clears": "clear the marks at every restart without a power loss",
-    "no-owner-line": "believe the marks after a released server",
+    "no-owner-line": "believe the marks after a server that keeps none",
     "ctime": "no marks: trust a copy whose ctime precedes the last checkpoint",
     "survivors": "no marks: ask the other replicas what has changed since",
     "digests": "no marks: compare the term, size and times with the other replicas",
@@ -63,7 +63,7 @@ class State(NamedTuple):
     checkpoint: str = ""
     """`syncing` or `synced`, while one is about to unmark the copy."""
     has_given_up: bool = False
-    is_released: bool = False
+    keeps_no_marks: bool = False
     """The server keeps no marks, and has omitted their line from the owner's record."""
     suspect: bool = False
 
@@ -91,20 +91,20 @@ class MarksModel:
 
     def steps(self, state, any_order=False):
         yield from self.changes(state)
-        if not state.is_released:
+        if not state.keeps_no_marks:
             yield from self.checkpoints(state)
         if state.suspect and not state.copy.unverified:
             yield "the brick is trusted", state._replace(suspect=False)
-        for is_released, server in ((False, "the server starts"), (True, "a released server starts")):
-            yield f"kill, and {server}", self.start(state, is_released)
-            yield f"clean stop, and {server}", self.start(self.stop(state), is_released)
+        for keeps_no_marks, server in ((False, "the server starts"), (True, "a server without marks starts")):
+            yield f"kill, and {server}", self.start(state, keeps_no_marks)
+            yield f"clean stop, and {server}", self.start(self.stop(state), keeps_no_marks)
             for after in self.power_losses(state):
-                yield f"power loss, and {server}", self.start(after, is_released, has_lost_power=True)
+                yield f"power loss, and {server}", self.start(after, keeps_no_marks, has_lost_power=True)
 
     # --- rule 53 ------------------------------------------------------------------------------------------------------
 
     def marked(self, state):
-        if state.is_released or state.mark.in_cache:
+        if state.keeps_no_marks or state.mark.in_cache:
             return state.with_mark(used=True)
         return state.with_mark(used=True, in_cache=True, on_disk=self.wrong != "unsynced-mark")
 
@@ -117,7 +117,7 @@ class MarksModel:
             yield "create", self.marked_unless("unmarked-creation", state).with_copy(exists=True, unsynced=True)
             return
         yield "a pre-op waits for its mark", self.marked(state).with_copy(waiting=True)
-        if not state.is_released and not state.mark.in_cache:
+        if not state.keeps_no_marks and not state.mark.in_cache:
             voided = state.with_mark(used=True, in_cache=True, on_disk=self.wrong != "unsynced-void")
             yield "its mark fails", voided.with_copy(waiting=True)
         if copy.waiting:
@@ -155,7 +155,7 @@ class MarksModel:
         return state._replace(checkpoint="", has_given_up=self.wrong != "retried-syncfs")
 
     def stop(self, state):
-        stays = state.is_released or state.has_given_up or self.must_stay(state)
+        stays = state.keeps_no_marks or state.has_given_up or self.must_stay(state)
         return state if stays else state.with_mark(in_cache=False)
 
     # --- rules 55 and 56 ----------------------------------------------------------------------------------------------
@@ -173,16 +173,16 @@ class MarksModel:
                 is_noticed = {"ctime": has_inode, "survivors": peer_has_inode, "digests": has_inode != peer_has_inode}
                 yield after.with_mark(in_cache=copy.unverified or is_noticed[self.wrong])
 
-    def start(self, state, is_released, has_lost_power=False):
+    def start(self, state, keeps_no_marks, has_lost_power=False):
         """A start syncs everything. What it cannot write is left to the record of failed syncs, which is not here."""
         suspect = state.suspect or has_lost_power
-        is_believed = not state.is_released or self.wrong == "no-owner-line"
-        is_marked = state.mark.in_cache or not (is_believed or is_released)
+        is_believed = not state.keeps_no_marks or self.wrong == "no-owner-line"
+        is_marked = state.mark.in_cache or not (is_believed or keeps_no_marks)
         if self.wrong == "restart-clears" and not has_lost_power:
             is_marked = False
         exists, dirty, lost = state.copy.exists, state.copy.dirty, state.copy.lost
-        copy = Copy(exists, dirty, lost=lost, unverified=exists and suspect and (is_marked or is_released))
-        return State(copy, Mark(is_marked, is_marked), is_released=is_released, suspect=suspect)
+        copy = Copy(exists, dirty, lost=lost, unverified=exists and suspect and (is_marked or keeps_no_marks))
+        return State(copy, Mark(is_marked, is_marked), keeps_no_marks=keeps_no_marks, suspect=suspect)
 
 
 if __name__ == "__main__":

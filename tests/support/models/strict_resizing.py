@@ -72,8 +72,6 @@ class ResizeModel:
     remove: str = ""
     resident: str = ""
     """Its spec, if there is one."""
-    is_released: bool = False
-    """The resident serves only a spec that has exactly the listed replicas, and registers no fingerprint."""
     operators: int = 1
     interruptions: bool = True
     """Otherwise a command reaches all other members, and stops only if it has lost a lock."""
@@ -102,7 +100,7 @@ class ResizeModel:
     def steps(self, state, any_order=False):
         counted = state._replace(operations=state.operations + (self.operations < math.inf))
         for who, spec, roots in self.clients(state) if state.operations < self.operations else ():
-            for group in self.majorities(spec, roots, who == "R" and self.is_released):
+            for group in self.majorities(spec, roots):
                 for label, after in self.operate(counted, spec, group, who == "R"):
                     yield f"{who} {label} on {names_of(group)}", after
         for at in replicas_in(self.resident) if not self.receipts else ():
@@ -118,7 +116,7 @@ class ResizeModel:
 
     def violation(self, state):
         for who, spec, roots in self.clients(state) if state.is_born else ():
-            for group in self.majorities(spec, roots, who == "R" and self.is_released):
+            for group in self.majorities(spec, roots):
                 if found := _violation(state.disks, len(spec), group):
                     return found
         if not any(state.commands) and (left := self.unfinished(state, range(len(state.roots)))):
@@ -133,16 +131,14 @@ class ResizeModel:
         if self.resident:
             yield "R", replicas_in(self.resident), state.roots if self.receipts else state.views
 
-    def serves(self, spec, root, is_released=False):
+    def serves(self, spec, root):
         listed = {at for at, each in enumerate(root) if each is not ABSENT}
-        if is_released:
-            return listed == set(spec)
         return len(listed.difference(spec)) <= (self.without == "spec-lists-members")
 
     @cache  # noqa: B019
-    def majorities(self, spec, roots, is_released=False):
+    def majorities(self, spec, roots):
         """Return the groups that a client may admit, if it reaches no other replica."""
-        usable = [at for at in spec if roots[at] and self.serves(spec, roots[at], is_released)]
+        usable = [at for at in spec if roots[at] and self.serves(spec, roots[at])]
         groups = subsets(usable, len(spec) // 2 + 1)
         return [group for group in groups if all(roots[one][other] is MEMBER for one in group for other in group)]
 
@@ -242,9 +238,7 @@ class ResizeModel:
     def execute(self, state, command, step, at):
         """Return the next state, or None while the step cannot succeed."""
         if step == "wait":
-            has_registered = state.views[at] == state.roots[at] and not self.is_released
-            is_ignored = self.is_released and self.without == "released-refused"
-            return state if state.views[at] is None or has_registered or is_ignored else None
+            return state if state.views[at] in (None, state.roots[at]) else None
         if step == "check":
             copies = {other: state.disks[other].copy for other in command.others}
             is_current = not state.is_born or len(rules.current(copies)) == len(copies)
@@ -321,12 +315,10 @@ FIVE_TO_THREE = ResizeModel("abcde", ("abcde", "bcde", "acde", "cde"), remove="a
 THREE_TO_FIVE = ResizeModel("abc", ("abc", "abcd", "abce", "abcde"), add="de")
 SCENARIOS = {
     "add": ResizeModel("abc", ("abc", "abcd"), add="d", resident="abc"),
-    "add-beside-released": ResizeModel("abc", ("abc", "abcd"), add="d", resident="abc", is_released=True),
     "add-or-abandon": ResizeModel("abc", ("abc", "abcd"), add="d", remove="d", operators=2),
     "add-two": attrs.evolve(THREE_TO_FIVE, operations=3),
     "two-additions": attrs.evolve(THREE_TO_FIVE, operators=2, operations=2),
     "remove": ResizeModel("abcd", ("abcd", "bcd"), remove="a", resident="abcd"),
-    "remove-beside-released": ResizeModel("abcd", ("abcd", "bcd"), remove="a", resident="abcd", is_released=True),
     "remove-two": attrs.evolve(FIVE_TO_THREE, interruptions=False, operations=3),
     "interrupted-removals": attrs.evolve(FIVE_TO_THREE, operations=2),
     "receipts": ResizeModel("abcd", ("abcd", "bcd"), remove="a", resident="abcd", receipts=True, operations=4),
@@ -334,7 +326,6 @@ SCENARIOS = {
 CLAUSES = {
     "spec-lists-members": "add-or-abandon",
     "add-waits": "add",
-    "released-refused": "add-beside-released",
     "remove-waits": "remove",
     "retire-first": "remove",
     "current": "remove-two",

@@ -36,7 +36,7 @@ FAILURE_IN_SLICE = (
 
 SLICE_CLAUSES = {
     "watch-sources": Clause(
-        "the heal relies on writers to write to the sink, which those of earlier releases do not",
+        "the heal relies on writers to write to the sink",
         f"stale; {FIRST_SLICE}; W writes 2 to block 0 on ab; {LAST_SLICE}",
     ),
     "write-under-lock": Clause("the sink is written without the lock", LATE_BLOCK),
