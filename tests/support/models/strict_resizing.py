@@ -115,7 +115,7 @@ class ResizeModel:
                 yield f"{'PQ'[who]} {label}", after
 
     def violation(self, state):
-        for who, spec, roots in self.clients(state) if state.is_born else ():
+        for _, spec, roots in self.clients(state) if state.is_born else ():
             for group in self.majorities(spec, roots):
                 if found := _violation(state.disks, len(spec), group):
                     return found

@@ -1,8 +1,8 @@
 """A model of rules 36 to 40: heals and scrubs in slices, beside clients that know nothing about them.
 
 The file has at most two blocks, each of which is one character. A healer takes any number of slices, on any majorities,
-and may die after any request. All else counts as an *event*, and their number is limited: a change, a recovery by an
-earlier release, a fault of a brick, and each further heal. Holds do not overlap, and applications sync their changes.
+and may die after any request. All else counts as an *event*, and their number is limited: a change, a recovery without
+slices, a fault of a brick, and each further heal. Holds do not overlap, and applications sync their changes.
 """
 
 from functools import cache, lru_cache
