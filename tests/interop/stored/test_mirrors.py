@@ -10,8 +10,7 @@ import pytest
 
 import volgraph
 from tests.support.cases import nightly, nightly_except, soak
-from tests.support.gluster.volfiles import volume
-from tests.support.partitions.cluster import mirror_spec
+from tests.support.gluster.volfiles import client_volume, volume
 from tests.support.releases.checkouts import COMMITS, CURRENT, FIRST, LAST, THIRD, since
 from tests.support.releases.client import CRASH_STATUS
 from tests.support.releases.volumes import (
@@ -128,7 +127,7 @@ def test_heals_left_pending_by_release_are_completed(release, layout, metadata, 
 @pytest.mark.parametrize("version", nightly_except(COMMITS, ci=[FIRST, "0.2.0", LAST]))
 def test_stale_server_of_release_is_healed(release, tmp_path, run):
     ports, spec = free_ports("ab"), tmp_path / "mirror.vol"
-    spec.write_text(mirror_spec(ports, "self-heal-daemon off"))
+    spec.write_text("".join(client_volume(name, port, name) for name, port in ports.items()) + MIRROR.volumes)
     online, offline = history(release.version != FIRST)
     with serving(release, tmp_path, ports) as servers:
         release.play(session(spec, online))
@@ -279,7 +278,7 @@ def test_stamps_distinguish_mirror_writes_from_out_of_band_edits(release, layout
 
 
 @first_and_last("0.2.0")
-def test_pool_drained_by_release_is_whole(release, tmp_path, run):
+def test_pool_drained_by_release_is_whole_and_stays_drained(release, tmp_path, run):
     spec, files = POOL.create(tmp_path, "sidecar"), dict.fromkeys("1234", b"data")
     release.play(session(spec, writes(files)))
     release.command("drain", spec, "b")
@@ -287,4 +286,5 @@ def test_pool_drained_by_release_is_whole(release, tmp_path, run):
 
     with volgraph.open_sync(spec) as vol:
         assert files_in_volume(vol) == files
-    assert_clean(run, spec, POOL.replicas)
+        assert vol.heal(verify=True).clean
+    assert "b is drained" in run("status", "--check", str(spec))[1]
