@@ -20,7 +20,6 @@ from volgraph.graph import FOPS, ROOT_LOC, Call, Translator, features_of
 from volgraph.graph.helpers import subscribe_changes, unsubscribe_changes
 from volgraph.graph.profile import Profile, slow_replicas
 from volgraph.graph.runtime.tasks import discard
-from volgraph.sharing.fingerprint import described
 from volgraph.translators import (
     Afr,
     DelayGen,
@@ -399,7 +398,3 @@ async def test_io_stats_of_a_stock_volfile_is_off():
     async with volgraph.open(spec) as vol:
         assert vol.graph.top.profile is None
         assert vol.graph.top.writev == vol.graph.top.child.writev
-
-
-def test_io_stats_keeps_the_fingerprint_of_earlier_releases():
-    assert described(IoStats("s", [Memory("m")], count_fop_hits=False)) == described(PassThrough("s", [Memory("m")]))

@@ -66,7 +66,7 @@ async def test_warnings_cover_nested_and_served_mirrors():
     assert list(map(named, heal_wait.stop_warnings(tree))) == ["a", "x"]
 
 
-async def test_mirror_of_older_server_gets_a_warning():
+async def test_mirror_with_unknown_required_replicas_gets_a_warning():
     tree = below_filters(await tree_of(mirror("abc")))
     assert len(list(heal_wait.stop_warnings(attrs.evolve(tree, required=None)))) == 1
 

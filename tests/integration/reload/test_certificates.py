@@ -8,7 +8,6 @@ import time
 from pathlib import Path
 
 import anyio
-import attrs
 import pytest
 
 import volgraph
@@ -20,6 +19,7 @@ from volgraph.graph import State
 from volgraph.graph.runtime.seams import Clock
 from volgraph.graph.status import Code, Impact
 from volgraph.translators.protocol.certificates import TlsFiles, decode_certificate
+from volgraph.translators.protocol.wire.handshake import Limits
 
 pytestmark = pytest.mark.anyio
 HERE, DAY = "IP:127.0.0.1", 86400
@@ -188,12 +188,12 @@ async def test_expired_certificate_degrades_server_and_its_clients(server, autho
         assert [each.line for each in (await vol.health()).commands] == ["volgraph reload SPEC"]
 
 
-async def test_client_judges_older_server_by_its_handshake(server, authority):
+async def test_client_judges_glusterfs_server_by_its_handshake(server, authority):
     authority.issue("client")
     async with volgraph.open(client_spec(server.graph.top.port)) as vol:
         node = vol.graph.node("a")
         assert not node.diagnose()
-        node._attached.limits = attrs.evolve(node._attached.limits, certificates=False)
+        node._attached.limits = Limits()
         assert [each.code for each in node.diagnose()] == [EXPIRING]
 
 
