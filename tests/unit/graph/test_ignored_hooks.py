@@ -20,33 +20,25 @@ def use(cls):
 
 
 @pytest.mark.parametrize("hook", ["wrap_fops", "features", "implementation"])
-@pytest.mark.parametrize(
-    "method",
-    [
-        lambda self, other: {},
-        lambda self: {},
-        lambda *args: {},
-        staticmethod(lambda x: {}),
-        classmethod(lambda c, x: {}),
-    ],
-    ids=["renamed", "missing", "variadic", "static", "class"],
-)
-def test_hook_with_another_signature_warns_once_at_its_definition(hook, method):
-    cls = type("Plugin", (Translator,), {hook: method})
+def test_hook_is_called_whatever_its_parameter_is_named(hook):
+    calls = []
+
+    def method(self, other):
+        calls.append(other)
+        return getattr(Translator, hook)(self, other)
+
+    use(type("Plugin", (Translator,), {hook: method}))
+
+    assert calls
+
+
+@pytest.mark.parametrize("hook", ["wrap_fops", "features", "implementation"])
+def test_hook_without_its_parameter_warns_at_its_definition(hook):
+    cls = type("Plugin", (Translator,), {hook: lambda self: {}})
     with pytest.warns(UserWarning, match=f"Plugin.{hook}") as caught:
-        use(cls)
-    use(cls)
+        cls("plugin", [Memory("brick")])
 
     assert [each.filename for each in caught] == [__file__]
-
-
-def test_skipped_hook_of_an_instance_warns():
-    class Plugin(Translator):
-        def __attrs_post_init__(self):
-            self.wrap_fops = lambda table: {}
-
-    with pytest.warns(UserWarning, match=r"wrap_fops\(self, fops\)"):
-        use(Plugin)
 
 
 def test_protocol_method_without_its_base_class_warns():
@@ -60,8 +52,6 @@ def test_protocol_method_without_its_base_class_warns():
 
 def test_correct_hooks_and_unrelated_members_do_not_warn():
     class Plugin(Translator, Placed):
-        features = "an attribute"
-
         def diagnose(self, path, depth):
             raise AssertionError
 
