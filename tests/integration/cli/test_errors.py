@@ -146,6 +146,7 @@ def test_common_typos_get_error_with_suggested_spelling(workdir: Path, capsys: p
         ("heal --rate=1MB --alll good.vol", "unknown option --alll"),
         ("heal --inf good.vol", "unknown option --inf: did you mean --info?"),
         ("heal --verify good.vol", "unknown option --verify"),
+        ("heal --lost good.vol", "unknown option --lost: did you mean the command volgraph lost?"),
         ("heal good.vol b --info c", "too many arguments: b c"),
         ("heal -- good.vol --info", "too many arguments: --info"),
         ("heal good.vol --wait -1", "argument --wait: '-1' is not a number of seconds: write 0 or more"),
