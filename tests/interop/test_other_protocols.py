@@ -1,4 +1,4 @@
-"""A real 0.6.0 and this release refuse each other: on the wire, at the control socket, and at a strict brick."""
+"""A real 0.6.0 and this release refuse each other: on the wire, at the local sockets, and at a strict brick."""
 
 import os
 
@@ -54,6 +54,18 @@ def test_control_socket_refuses_the_other_release(old, tmp_path, outdated):
         assert f"upgrade volgraph for {outdated}" in failure(client, "heal", spec)
 
     assert not (tmp_path / "a/d").exists()
+
+
+def test_reload_of_an_old_process_asks_for_its_restart(old, tmp_path):
+    with old.serve_brick(tmp_path / "brick"):
+        assert "upgrade volgraph for pid " in failure(CURRENT, "reload", tmp_path / "brick.vol")
+
+
+def test_old_command_reloads_nothing(old, tmp_path):
+    with CURRENT.serve_brick(tmp_path / "brick") as served:
+        failure(old, "reload", tmp_path / "brick.vol")
+
+        assert "is unchanged" not in served.process.stderr.read_text()
 
 
 def test_strict_brick_refuses_an_old_healer_that_would_spread_bit_rot(old, tmp_path):

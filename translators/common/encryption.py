@@ -242,7 +242,7 @@ class Secret:
         line = decode_text(contents, verbatim=True).rstrip("\r\n")
         if not line.strip():
             raise ValueError("it is empty")
-        if "\n\0" in line:  # a line ending in unmarked UTF-16 or UTF-32
+        if "\n\0" in line:  # a line ending in unmarked little-endian UTF-16 or UTF-32
             raise EncodingError
         if "\n" in line:
             raise ValueError("it has more than one line")

@@ -1,7 +1,7 @@
 """The protocol number, which keeps releases that would harm each other's data away from one volume.
 
-The wire, the control socket and the format file of a strict brick all carry it. Raise it only if a volume would be
-wrong with mixed versions, because every host must then stop for the upgrade.
+The wire, the control and reload sockets and the format file of a strict brick all carry it. Raise it only if a volume
+would be wrong with mixed versions, because every host must then stop for the upgrade.
 """
 
 from __future__ import annotations
@@ -13,6 +13,12 @@ from volgraph.graph.status import refusal
 PROTOCOL = 2
 UNNUMBERED = 1
 """The protocol of a volgraph peer that states none."""
+
+
+def protocol_of(message: object) -> int:
+    """Return the number that a request or reply in JSON states."""
+    number = message.get("protocol") if isinstance(message, dict) else None
+    return number if isinstance(number, int) else UNNUMBERED
 
 
 def require_same_protocol(client: int, server: int, server_role: str = "the server") -> None:

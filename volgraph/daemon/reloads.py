@@ -2,8 +2,8 @@
 
 The control socket does not serve for this: a volume without local bricks has none, and an edited spec may name other
 bricks. So each process listens on an abstract socket that is named after its spec file, and is listed in
-/proc/net/unix. A request and its reply are one line of JSON each. No request carries a spec: the process reads its own.
-Other systems use `loopback` under the same names.
+/proc/net/unix. A request and its reply are one line of JSON each, with the protocol number. No request carries a spec:
+the process reads its own. Other systems use `loopback` under the same names.
 
 `volgraph top` uses the same socket. It repeats the request `profile` on one connection, and gets the totals since the
 first. The profile ends with that connection, and so also if `top` is killed.
@@ -39,6 +39,7 @@ from volgraph.graph.status.diagnosis import checked
 from volgraph.graph.status.probe import with_problems
 from volgraph.graph.status.text import lines, other_notes, remedies_of
 from volgraph.graph.status.tree import NodeStatus, nodes_of, problem_as_json, problem_from_json
+from volgraph.translators.common.protocol_number import PROTOCOL, protocol_of, require_same_protocol
 from volgraph.volspec import Spec, SpecError, parse
 from volgraph.volspec.reading import SCHEME
 from volgraph.volspec.source import FILE_SIZE_MAX
@@ -85,10 +86,10 @@ def _peer_uid(writer: asyncio.StreamWriter) -> int:
     return int(CREDENTIALS.unpack(packed)[1])
 
 
-async def _send(writer: asyncio.StreamWriter, message: object) -> None:
+async def _send(writer: asyncio.StreamWriter, **message: object) -> None:
     if writer.is_closing():  # uvloop would raise RuntimeError
         raise OSError(errno.EPIPE, os.strerror(errno.EPIPE))
-    writer.write(json.dumps(message).encode() + b"\n")
+    writer.write(json.dumps({"protocol": PROTOCOL, **message}).encode() + b"\n")
     await writer.drain()
 
 
@@ -201,10 +202,12 @@ class Reloader:
             if not host.IS_LINUX or _is_trusted(_peer_uid(writer)):  # `loopback` admits only this user
                 with anyio.fail_after(QUERY_SECONDS):
                     request = json.loads(await reader.readline())
-                if request["request"] == "profile":
+                if protocol_of(request) != PROTOCOL:
+                    await _send(writer)  # the client reports the mismatch
+                elif request["request"] == "profile":
                     await self._serve_profile(reader, writer)
                 else:
-                    await _send(writer, await self._reply(request))
+                    await _send(writer, answer=await self._reply(request))
 
     async def _serve_profile(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         from volgraph.graph.profile import Profile
@@ -216,7 +219,7 @@ class Reloader:
             with Profile(self._graph) as profile:
                 while self._server is not None:
                     traffic = Traffic.of(self._graph, profile.snapshot())
-                    await _send(writer, {"role": self._role, "traffic": traffic.to_json()})
+                    await _send(writer, answer={"role": self._role, "traffic": traffic.to_json()})
                     if not await reader.readline():
                         break
         finally:
@@ -343,7 +346,7 @@ class Runner:
     is_mount: bool
 
     async def ask(self, request: str, options: Sequence[str] = (), anyway: bool = False) -> Any:
-        """Send a request and return the reply. Raise EACCES, EPROTO or a connection error."""
+        """Send a request and return the reply. Raise EACCES, EPROTO, EPROTONOSUPPORT or a connection error."""
         async with self.connected(request, options, anyway) as ask:
             return await ask()
 
@@ -369,15 +372,17 @@ class Runner:
                     errno.EACCES, f"another user runs pid {self.pid}", Remedy("run this command as that user")
                 )
             message = {"request": request, "name": self.name, "is_mount": self.is_mount, "options": options}
-            yield lambda: self._exchange(reader, writer, {**message, "anyway": anyway})
+            yield lambda: self._exchange(reader, writer, **message, anyway=anyway)
 
-    async def _exchange(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, message: object) -> Any:
+    async def _exchange(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, **message: object) -> Any:
         try:
             with suppress(ConnectionError):
-                await _send(writer, message)
+                await _send(writer, **message)
                 if line := await reader.readline():
-                    return json.loads(line)
-        except (ValueError, RecursionError):
+                    reply = json.loads(line)
+                    require_same_protocol(PROTOCOL, protocol_of(reply), f"pid {self.pid}")
+                    return reply["answer"]
+        except (ValueError, KeyError, RecursionError):
             raise refusal(errno.EPROTO, f"pid {self.pid} sent a malformed reply") from None
         raise refusal(errno.EPROTO, f"pid {self.pid} has exited, or closed the connection")
 

@@ -24,6 +24,7 @@ from volgraph.daemon.metrics import metrics
 from volgraph.daemon.traffic import RECENT_SECONDS, SAMPLE_SECONDS, Traffic, recorded
 from volgraph.testing import simulated
 from volgraph.translators import Afr, DelayGen, Memory
+from volgraph.translators.common.protocol_number import PROTOCOL
 
 pytestmark = pytest.mark.anyio
 
@@ -130,9 +131,11 @@ async def test_top_redraws_only_on_a_terminal_and_escapes_peer_text(tmp_path, to
 @pytest.mark.parametrize(
     ("reply", "message"),
     [
-        (b"null\n", "malformed"),
-        (b'{"verdict": "healthy"}\n', "invalid"),
-        (b'{"traffic": {"snapshot": {}}}\n', "invalid"),
+        (b'{"protocol": %d}\n' % PROTOCOL, "malformed"),
+        (b'{"protocol": %d, "answer": null}\n' % PROTOCOL, "malformed"),
+        (b'{"protocol": %d, "answer": {"verdict": "healthy"}}\n' % PROTOCOL, "invalid"),
+        (b'{"protocol": %d, "answer": {"traffic": {"snapshot": {}}}}\n' % PROTOCOL, "invalid"),
+        (b'{"protocol": %d}\n' % (PROTOCOL + 1), "upgrade volgraph for the client"),
         (b"[\n", "malformed"),
         (b"", "exited"),
     ],

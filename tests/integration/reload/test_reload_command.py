@@ -29,6 +29,7 @@ from tests.support.sharing.client_processes import AS_OTHER_USER, client_process
 from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph.command import main
 from volgraph.daemon.reloads import runners_of
+from volgraph.translators.common.protocol_number import PROTOCOL
 
 OPTION = ("  subvolumes a b", "  option read-subvolume b\n  subvolumes a b")
 
@@ -229,7 +230,7 @@ def test_nohup_ignores_sighup(spec, tmp_path, capfd):
 def test_malformed_request_does_not_stop_process(spec, tmp_path):
     with service("keep", "photos.vol", cwd=tmp_path):
         (runner,) = runners_of("photos.vol")
-        for request in (b"\xff\n", b"[]\n", b'{"request": "reload"}\n'):
+        for request in (b"\xff\n", b'{"protocol": %d, "request": "reload"}\n' % PROTOCOL):
             with socket.socket(socket.AF_UNIX) as connection:
                 connection.connect(b"\0" + runner.address)
                 connection.sendall(request)

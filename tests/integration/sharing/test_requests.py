@@ -103,8 +103,8 @@ def exchange(directory: Path, request: bytes) -> dict:
 
 @pytest.mark.parametrize(
     ("stated", "outdated"),
-    [({}, "the client"), ({"protocol": PROTOCOL + 1}, "the owner of the bricks")],
-    ids=["unnumbered", "later"],
+    [({}, "the client"), ({"protocol": "2"}, "the client"), ({"protocol": PROTOCOL + 1}, "the owner of the bricks")],
+    ids=["unnumbered", "malformed", "later"],
 )
 def test_owner_runs_no_request_of_another_protocol(spec, owner, tmp_path, stated, outdated):
     request = {**stated, "request": "heal", "arguments": {}}
@@ -128,8 +128,8 @@ def test_client_refuses_an_owner_with_another_protocol(spec, step, outdated):
 
 def test_owner_survives_malformed_control_requests(spec: str, owner: ClientProcess, tmp_path: Path) -> None:
     known = {"protocol": PROTOCOL}
-    requests = [{"protocol": "2"}, {**known, "request": "?"}, {**known, "request": "heal", "arguments": {"x": 1}}]
-    for request in (b"", b"[]", b"[" * 10000, *(json.dumps(each).encode() for each in requests)):
+    requests = [known, {**known, "request": "?"}, {**known, "request": "heal", "arguments": {"x": 1}}]
+    for request in (b"", b"[" * 10000, *(json.dumps(each).encode() for each in requests)):
         assert exchange(tmp_path, request)["error"][0] == errno.EPROTO
     assert owner.evaluate("vol.listdir('/')") == "['0', '1', '2', 'hello']"
 

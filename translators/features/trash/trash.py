@@ -290,7 +290,7 @@ class Trash(ChangeHook, Placed):
     brick_path: str | None = option(text, default=None, help="as in GlusterFS; makes trash default to off")
 
     ignored_options: ClassVar[frozenset[str]] = frozenset(("trash-internal-op",))
-    changed_contracts: ClassVar[Mapping[str, str]] = {  # by `Contract.name`, with which programs compare the keys
+    changed_contracts: ClassVar[Mapping[str, str]] = {
         "unlink_of_last_link_removes_entry_and_object": "a removed file keeps its gfid in the trash",
         "unlinked_file_is_readable_by_gfid_until_closed": "it is also reached afterwards",
     }

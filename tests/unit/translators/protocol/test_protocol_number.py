@@ -44,7 +44,7 @@ def test_server_admits_glusterfs_and_its_own_number(options):
 
 
 def state_against(options):
-    """Return the state and down reason of a client whose server admits it with these options."""
+    """Return the state and problems of a client whose server admits it with these options."""
     reply = handshake.setvolume_reply(0, 0, {"ERROR": handshake.ATTACHED, "child_up": 1, **options})
 
     async def main():
@@ -55,7 +55,7 @@ def state_against(options):
         client = Client("client", remote_host="server", remote_port=PORT, remote_subvolume="b")
         async with Graph(client, simulated(1, "client", network)) as graph:
             await graph.heard_from_top(5)
-            return client.state, client.down_reason
+            return client.state, client.diagnose()
 
     return run(main, 1).value
 
@@ -66,10 +66,11 @@ def state_against(options):
     ids=["unnumbered", "later"],
 )
 def test_client_refuses_a_server_with_another_number(options, outdated):
-    state, reason = state_against(options)
+    state, (problem,) = state_against(options)
 
     assert state is State.DOWN
-    assert f"upgrade volgraph for {outdated}" in reason
+    assert problem.message.endswith(f"upgrade volgraph for {outdated}, and restart it")
+    assert ["upgrade" in remedy.purpose for remedy in problem.remedies] == [True]
 
 
 @pytest.mark.parametrize(
