@@ -221,16 +221,22 @@ async def concurrent_puts_survive_power_loss(callers=8):
                 if len(stored) == returned:
                     await made.power_loss()
 
-    async with scene() as made:
-        for returned in (1, 3, 5, callers):
-            stored, data = [], b"%d" % returned
-            async with anyio.create_task_group() as group:
-                for number in range(callers):
-                    group.start_soon(put, f"/d/{number}", data)
-                    await anyio.sleep(0.001)
-            for path in stored:
-                assert await made.two.exists(path), f"{path} is lost"
-                assert await made.two.read_bytes(path) == data, f"{path} is outdated"
+    async def slow_fsyncdir(*args):
+        await anyio.sleep(0.05)  # longer than the rest of a put that would not wait for it
+        return await fsyncdir(*args)
+
+    fsyncdir = Memory.fsyncdir
+    with mock.patch.object(Memory, "fsyncdir", slow_fsyncdir):
+        async with scene() as made:
+            for returned in (1, 3, 5, callers):
+                stored, data = [], b"%d" % returned
+                async with anyio.create_task_group() as group:
+                    for number in range(callers):
+                        group.start_soon(put, f"/d/{number}", data)
+                        await anyio.sleep(0.001)
+                for path in stored:
+                    assert await made.two.exists(path), f"{path} is lost"
+                    assert await made.two.read_bytes(path) == data, f"{path} is outdated"
 
 
 async def forgotten_and_lost_before_the_sync(cause):

@@ -232,7 +232,7 @@ async def test_calls_share_one_deadline_and_log_once_per_outage(rules, caplog):
 
 
 @both_protocols
-@pytest.mark.parametrize("step", [7, soak(1)])
+@pytest.mark.parametrize("step", [4, soak(1)])  # the append is in doubt for about six packets
 async def test_interrupted_read_succeeds_and_append_is_never_doubled(rules, step):
     async with running() as site:
         volume, failures = await site.open(mirror(WAIT, *rules)), []
