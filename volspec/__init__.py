@@ -19,6 +19,7 @@ import os
 __path__[:] = map(os.path.realpath, __path__)
 
 from .assembly import build
+from .decoding import EncodingError, decode_text
 from .errors import SpecError, nearest
 from .fill import CommandRunner, Params
 from .problem import Problem
@@ -30,6 +31,7 @@ from .volume import Option, Volume, Word
 __all__ = [
     "CommandRunner",
     "Dialect",
+    "EncodingError",
     "Format",
     "Option",
     "Params",
@@ -40,6 +42,7 @@ __all__ = [
     "Volume",
     "Word",
     "build",
+    "decode_text",
     "load",
     "nearest",
     "parse",

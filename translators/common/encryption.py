@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, TypeAlias
 import attrs
 
 from volgraph.graph import Buffer, SecretFile, host
-from volgraph.volspec.decoding import EncodingError, decode_text
+from volgraph.volspec import EncodingError, decode_text
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers import Cipher

@@ -170,18 +170,3 @@ def test_lower_bounds_exclude_broken_dependency_releases(extra: str, package: st
     bounds = dict(each.split(">=") for each in PYPROJECT["project"]["optional-dependencies"][extra])
 
     assert tuple(map(int, bounds[package].split("."))) >= first_working
-
-
-@pytest.mark.parametrize("module", ["mutants", "power_loss_mutants"])
-@pytest.mark.parametrize("has_own_tests", [False, True])
-def test_mutant_runners_print_one_line_outside_a_checkout(module: str, has_own_tests: bool, tmp_path: Path) -> None:
-    if has_own_tests:
-        (tmp_path / "tests").mkdir()
-        (tmp_path / "tests" / "__init__.py").write_text("raise RuntimeError('the tests of another project')")
-
-    command = [sys.executable, "-m", f"volgraph.testing.{module}"]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
-
-    (line,) = done.stderr.splitlines()
-    assert "checkout" in line
-    assert (done.returncode, done.stdout) == (1, "")

@@ -441,7 +441,7 @@ def test_owner_without_control_socket_is_reported_with_hint(spec: str, owner: Cl
         record = tmp_path / name / ".glusterfs/volgraph.owner"
         lines = record.read_text().splitlines(keepends=True)
         record.write_text("".join(line for line in lines if not line.startswith(("door", "host"))))
-    with pytest.raises(OSError, match=r"hint: .*volgraph serve") as caught, volgraph.open_sync(spec, wait=60):
+    with pytest.raises(OSError, match=r"hint: wait until") as caught, volgraph.open_sync(spec, wait=0.1):
         pass
     assert f"pid {owner.pid} (" in str(caught.value)
 

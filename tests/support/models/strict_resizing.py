@@ -346,7 +346,7 @@ def walk(walks, seed, without=""):
     rng, visited, removals = random.Random(seed), 0, 0
     for _ in range(walks):
         members, resident = rng.choice(["abc", "abcde"]), rng.choice(SPECS[:4])
-        model = ResizeModel(members, SPECS, "de", "abd", resident, rng.random() < 0.2, operators=2, without=without)
+        model = ResizeModel(members, SPECS, "de", "abd", resident, operators=2, without=without)
         ((_, state),), schedule = model.births(), []
         for _ in range(WALK_STEPS):
             steps = list(model.steps(state))

@@ -7,5 +7,6 @@ removal     deleting the blocks of a file whose last link is gone
 """
 
 from .shard import Shard
+from .sizes import has_more_blocks
 
-__all__ = ["Shard"]
+__all__ = ["Shard", "has_more_blocks"]

@@ -213,6 +213,6 @@ CANNOT_BE_KEPT = (
 
 async def has_more_blocks(healing: HealContext, child: int, gfid: Gfid) -> bool:
     """Return whether the sharded file is longer than what this replica stores under its gfid."""
-    from volgraph.translators.features.shard import sizes  # lazy: rarely needed
+    from volgraph.translators.features import shard  # lazy: rarely needed
 
-    return await sizes.has_more_blocks(healing.child(child), healing.call, gfid)
+    return await shard.has_more_blocks(healing.child(child), healing.call, gfid)
