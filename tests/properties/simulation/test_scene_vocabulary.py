@@ -1,6 +1,7 @@
 """Each operation and fault of a scene does what the reference says, and a report shows it."""
 
 import errno
+import re
 from functools import partial
 from itertools import islice
 from xml.etree import ElementTree
@@ -242,10 +243,13 @@ def test_store_gets_removals_only_if_it_has_the_method():
 
 
 @pytest.mark.nightly
+@pytest.mark.usefixtures("no_shrinking")
 def test_default_search_finds_a_store_that_resurrects_a_key():
-    with pytest.raises(CheckFailed, match="although 'remove") as caught:
+    with pytest.raises(CheckFailed) as caught:
         check_consistency(store=RemovesFromReachableDisks, copies=3)
 
+    key = re.match(r"violation: \w+ read (\D+)\d+ at", str(caught.value))[1]
+    assert f" remove {key}" in caught.value.replay
     assert check_consistency(store=Removes, copies=3, replay=caught.value.replay).scenes == 1
 
 
