@@ -9,6 +9,7 @@ from xml.etree import ElementTree
 import attrs
 import pytest
 
+from tests.support.kit.shrinking import no_shrinking as no_shrinking
 from tests.support.simulation.quorum import Quorum
 from volgraph import Translator
 from volgraph.graph import FOPS
