@@ -77,7 +77,7 @@ def read_ratios(path: Path) -> dict[tuple[str, str], float]:
     try:
         rows = [(table["name"], row) for table in json.loads(path.read_text()) for row in table["rows"]]
         return {(name, row["name"]): row["paired_ratio"] for name, row in rows if row["paired_ratio"]}
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         raise ValueError(f"{path} was not written by make bench") from None
 
 

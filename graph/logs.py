@@ -31,7 +31,7 @@ def get_logger(area: str = "") -> logging.Logger:
 def _escape_arguments(record: logging.LogRecord) -> bool:
     try:
         message = record.getMessage()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return True  # the handler reports a bad format, which must not fail the caller
     if not message.isprintable() and isinstance(record.args, tuple):
         record.args = tuple(each if str(each).isprintable() else visible(str(each)) for each in record.args)

@@ -33,7 +33,7 @@ def as_buffer(data: Any) -> Buffer | None:
     try:
         view = data if type(data) is memoryview else memoryview(data)
         return view if view.c_contiguous and view.itemsize == view.ndim == 1 else view.tobytes()
-    except (TypeError, ValueError):  # ValueError: a released memoryview
+    except TypeError, ValueError:  # ValueError: a released memoryview
         return None
 
 

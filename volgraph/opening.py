@@ -223,7 +223,7 @@ def seconds(wait: float | None) -> float:
     """Return `wait` as a float, or the default for None. Raise TypeError if it is not a number."""
     try:
         number = WAIT_SECONDS if wait is None else float(wait)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         number = math.nan
     if math.isnan(number):
         raise TypeError(f"wait is a number of seconds: write 30, not {wait!r:.80}")

@@ -39,7 +39,7 @@ def secret_options(spec: Spec, types: Types) -> Iterator[Option]:
 def _class_of(volume: Volume, types: Types) -> type[Translator]:
     try:
         return types[volume.type.text]
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return Translator
 
 

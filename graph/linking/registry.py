@@ -118,7 +118,7 @@ class Types(Mapping[str, type[Translator]]):
     def __init__(self, own: Mapping[str, type[Translator]] | None = None) -> None:
         try:
             self._own = dict(own or {})
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             message = f"types must map type names to classes: write {{'my/type': MyClass}}, not {own!r:.80}"
             raise TypeError(message) from None
 

@@ -128,7 +128,7 @@ async def _connect_socket(unconnected: socket.socket, address: Any) -> None:
         return
     try:
         unconnected.connect(address)
-    except (BlockingIOError, InterruptedError):
+    except BlockingIOError, InterruptedError:
         await anyio.wait_writable(unconnected.fileno())
         if code := unconnected.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
             raise fail(code) from None

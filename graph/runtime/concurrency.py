@@ -117,7 +117,7 @@ class Window:
         try:
             if self._error is None and not self._group.cancel_scope.cancel_called:
                 await work()
-        except (cancelled, GeneratorExit):
+        except cancelled, GeneratorExit:
             raise
         except BaseException as error:  # includes KeyboardInterrupt, which would stop the loop if a task raised it
             self._record(error)
@@ -158,7 +158,7 @@ async def open_window(
         async with group:
             try:
                 yield window
-            except (cancelled, GeneratorExit):
+            except cancelled, GeneratorExit:
                 raise
             except BaseException as error:
                 window._record(error)

@@ -150,7 +150,7 @@ def _may_be_alias(directory: str, name: str) -> bool:
         twins = [os.path.join(directory, each) for each in spellings if _exists(directory, each)]
         if twins and is_ordinary_directory(directory):  # XFS can ignore ASCII case, but its inode numbers show that
             return any(os.path.samestat(os.lstat(path), os.lstat(each)) for each in twins)
-    except (UnicodeEncodeError, FileNotFoundError):  # the locale lacks that spelling, or it was just removed
+    except UnicodeEncodeError, FileNotFoundError:  # the locale lacks that spelling, or it was just removed
         return True
     return bool(twins)
 

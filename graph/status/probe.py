@@ -162,7 +162,7 @@ async def status_behind(client: Translator) -> NodeStatus | None:
         values = (await client.getxattr(Call(), ROOT_LOC, STATUS_KEY)).values
     try:
         return node_from_json(json.loads(values[STATUS_KEY])) if STATUS_KEY in values else None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise fail(errno.EPROTO) from None
 
 

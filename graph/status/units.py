@@ -35,5 +35,5 @@ def _units_on(host: str, spec: str) -> list[str]:
             return []
         with open(path, encoding="ascii") as file:
             return [unit for its_host, unit in _LINE.findall(file.read()) if its_host == host.strip("[]")]
-    except (OSError, ValueError):  # the general remedy still holds
+    except OSError, ValueError:  # the general remedy still holds
         return []

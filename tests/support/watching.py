@@ -13,7 +13,7 @@ async def read_tree(vol, path):
         mode = (await vol.lstat(path)).st_mode
         tree = {path: (mode, await vol.read_bytes(path) if stat.S_ISREG(mode) else None)}
         names = await vol.listdir(path) if stat.S_ISDIR(mode) else ()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return {}
     except OSError as error:
         if error.errno != errno.EIO:

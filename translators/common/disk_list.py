@@ -50,7 +50,7 @@ def decoded(raw: object) -> list[Disk] | None:
             Disk(str(each["id"]), str(each["name"]), each.get("draining") is True, each.get("emptied") is True)
             for each in lines
         ]
-    except (TypeError, ValueError, KeyError, AttributeError):
+    except TypeError, ValueError, KeyError, AttributeError:
         raise fail(errno.EIO, "the disk list in the namespace is corrupt") from None
 
 

@@ -175,7 +175,7 @@ class PreImage:
             raw = Gfid(urlsafe_b64decode(gfid + "=="))
             size, mtime, *changed = [int(number, 16) for number in rest] or (_DIRECTORY, 0)
             states = [(size, mtime)] if not changed else [(size, mtime), (changed[0], changed[1])]
-        except (ValueError, IndexError):
+        except ValueError, IndexError:
             return UNKNOWN
         if len(raw) != 16 or len(rest) > 4 or not all(map(_is_state, states)):
             return UNKNOWN

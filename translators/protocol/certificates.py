@@ -71,7 +71,7 @@ def decode_certificate(der: bytes) -> Certificate | None:
         expires = datetime.strptime(end.decode(), "%Y%m%d%H%M%S%z").astimezone(UTC)
         attributes = (_values(each) for part in _values(subject) for each in _values(part))
         name = next((value for oid, value in attributes if oid == _COMMON_NAME_OID), b"")
-    except (ValueError, IndexError, OverflowError):
+    except ValueError, IndexError, OverflowError:
         return None
     return Certificate(expires, printable(name.decode(errors="replace")[:64]), subject, issuer)
 

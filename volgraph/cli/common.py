@@ -365,7 +365,7 @@ def moment(text: str) -> float:
         if clock := re.fullmatch(r"(?:(yesterday) |today )?(\d?\d)(:\d\d(?::[0-9.]+)?)", text):
             iso = f"{date.today() - timedelta(days=bool(clock[1]))} {clock[2]:0>2}{clock[3]}"
         found = datetime.fromisoformat(iso).timestamp()
-    except (ValueError, OverflowError, argparse.ArgumentTypeError):
+    except ValueError, OverflowError, argparse.ArgumentTypeError:
         message = f"'{text}' is not a time: write '2026-12-29 16:00', 16:00, 'yesterday 16:00', or an age such as 2h"
         raise argparse.ArgumentTypeError(message) from None
     if found > time.time():

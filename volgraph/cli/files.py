@@ -226,7 +226,7 @@ def when(seconds: int) -> str:
     """Format a timestamp as local time."""
     try:
         return strftime("%Y-%m-%d %H:%M:%S", localtime(seconds))
-    except (OverflowError, ValueError, OSError):  # a server may send any number
+    except OverflowError, ValueError, OSError:  # a server may send any number
         return f"@{seconds}"
 
 
@@ -248,7 +248,7 @@ async def mkdir(args: argparse.Namespace, volume: Volume, where: VolumePath) -> 
 async def rm(args: argparse.Namespace, volume: Volume, where: VolumePath) -> None:
     try:
         st = await volume.lstat(where)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         if args.f:
             return
         raise

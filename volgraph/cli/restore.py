@@ -269,7 +269,7 @@ def time_text(seconds: float) -> str:
         zoned = (datetime.fromtimestamp(seconds, UTC) + timedelta(microseconds=999)).astimezone()
         local = zoned.replace(tzinfo=None)
         return (local if local.astimezone() == zoned else zoned).isoformat(" ", "milliseconds")
-    except (OverflowError, ValueError, OSError):  # the index may hold any number
+    except OverflowError, ValueError, OSError:  # the index may hold any number
         return f"@{seconds}"
 
 

@@ -145,7 +145,7 @@ class _DroppingHandler(logging.Handler):
     def _is_writable(self) -> bool:
         try:
             return bool(select.select([], [self._stream], [], 0 if self._dropped else STALL_SECONDS)[1])
-        except (TypeError, ValueError):  # a stream in memory
+        except TypeError, ValueError:  # a stream in memory
             return True
 
 

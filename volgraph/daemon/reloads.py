@@ -317,7 +317,7 @@ class Reloader:
                 return None
             fact = f"the spec {source} differs from the one that pid {pid} runs"
             remedy = Remedy("to apply it", ("volgraph", "reload", name))
-        except (OSError, SpecError):
+        except OSError, SpecError:
             fact = f"the spec {source} is missing or invalid; pid {pid} runs an earlier version"
             remedy = Remedy("to see why", ("volgraph", "check", source))
         return Problem("spec-edited", self._graph.top.name, fact, (remedy,), Impact.NOTICE)
@@ -382,7 +382,7 @@ class Runner:
                     reply = json.loads(line)
                     require_same_protocol(PROTOCOL, protocol_of(reply), f"pid {self.pid}")
                     return reply["answer"]
-        except (ValueError, KeyError, RecursionError):
+        except ValueError, KeyError, RecursionError:
             raise refusal(errno.EPROTO, f"pid {self.pid} sent a malformed reply") from None
         raise refusal(errno.EPROTO, f"pid {self.pid} has exited, or closed the connection")
 

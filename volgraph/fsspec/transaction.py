@@ -101,7 +101,7 @@ class Removed:
     def _found(self, path: str) -> os.stat_result | None:
         try:
             return self.volume.lstat(path)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
 
 

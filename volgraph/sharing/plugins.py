@@ -53,7 +53,7 @@ def _text_of(cls: type) -> str:
     lines = source_of(cls)
     try:
         module = ast.parse("".join(lines))
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return ""
     used: list[ast.stmt] = [
         each for each in ast.walk(module) if isinstance(each, ast.ClassDef) and each.name == cls.__name__

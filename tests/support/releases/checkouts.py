@@ -190,7 +190,7 @@ def extract(release):
     archive = ["git", "archive", COMMITS[version], *paths]
     try:
         packed = subprocess.run(archive, cwd=ROOT, capture_output=True, check=True).stdout
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         pytest.skip(f"NOT RUN: release {version}, because this checkout lacks commit {COMMITS[version]}")
     release.directory.mkdir()
     subprocess.run(["tar", "-x"], input=packed, cwd=release.directory, check=True)

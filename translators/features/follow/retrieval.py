@@ -359,7 +359,7 @@ def _is_later(metadata: Metadata, row: Row) -> bool:
         if "seen" in metadata:
             return int(metadata["seen"]) > row.seen
         return not row.sha256 or int(metadata["mtime"].replace(".", "")) > max(row.mtime, row.seen)
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return False
 
 

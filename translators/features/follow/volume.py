@@ -406,7 +406,7 @@ def parse_metadata(stored: bytes) -> Metadata:
     """Decode the value of `METADATA_KEY`. A malformed one is empty."""
     try:
         return {str(name): str(value) for name, value in json.loads(stored).items()}
-    except (ValueError, AttributeError, RecursionError):
+    except ValueError, AttributeError, RecursionError:
         return {}
 
 

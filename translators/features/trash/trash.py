@@ -639,7 +639,7 @@ class Trash(ChangeHook, Placed):
             try:
                 await self._fill(source, fd, old)
                 await self.child.rename(ROOT, temporary, place)
-            except (OSError, _CannotKeep):
+            except OSError, _CannotKeep:
                 with best_effort(log):
                     await self.child.unlink(ROOT, temporary)
                 raise

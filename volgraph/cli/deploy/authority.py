@@ -58,7 +58,7 @@ class Authority:
         old = x509.load_pem_x509_certificate(certificate)
         try:
             old.verify_directly_issued_by(self._certificate)
-        except (ValueError, InvalidSignature):
+        except ValueError, InvalidSignature:
             raise ValueError("another authority has issued it") from None
         names = [each.value for each in old.extensions if isinstance(each.value, x509.SubjectAlternativeName)]
         if names != ([_alternative_name(host)] if host else []):

@@ -433,7 +433,7 @@ def _parse(source: str) -> list[Step]:
         steps = list(eval(source, {"__builtins__": {}, "testing": SimpleNamespace(payload=payload)}))
         if all(step[0] in OPERATIONS for step in steps):
             return steps
-    except (SyntaxError, NameError, TypeError, IndexError):
+    except SyntaxError, NameError, TypeError, IndexError:
         pass
     raise ValueError(f"replay: {source!r:.80} is not a list of steps, such as \"[('mkdir', b'a', 0o755)]\"")
 

@@ -951,7 +951,7 @@ def _inside(path: bytes, name: bytes) -> bytes:
 def _version(file: Iatt | LocationRecord | Remembered) -> str:
     try:
         when = strftime(" of %Y-%m-%d %H:%M:%S", localtime(file.mtime_ns // 10**9))
-    except (OverflowError, OSError):
+    except OverflowError, OSError:
         when = ""
     return f"{file.size:,} bytes{when}"
 

@@ -543,7 +543,7 @@ async def compare_with_known(members: Members, child: Translator, loc: Loc, orph
         is_as_long = known.iatt.size == orphan.size
         if is_as_long and await have_same_bytes(members, known.data_child, known.gfid, child, orphan.gfid):
             return "with the same contents"
-    except (OSError, IntentPending):
+    except OSError, IntentPending:
         return ""
     if orphan.mtime_ns == known.iatt.mtime_ns:
         return "with different contents"

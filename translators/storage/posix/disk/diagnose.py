@@ -127,7 +127,7 @@ def brick_at(disk: Disk, directory: str) -> os.stat_result:
     """
     try:
         return disk.stat(os.path.join(directory, os.fsdecode(RESERVED_IN_ROOT)))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         root_fd = disk.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         check_mounted(disk, directory, root_fd)

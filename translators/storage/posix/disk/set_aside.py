@@ -74,7 +74,7 @@ class SetAside:
         """Update `count`. If the directory cannot be read, keep the last one, so that its notice stays."""
         try:
             self.count = len(list_directory(self.brick.disk, self.brick.fd, DIRECTORY))
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             self.count = 0
         except OSError as error:
             log_ignored(log, error)

@@ -1183,7 +1183,7 @@ async def settle_in_doubt(
                 try:
                     if await _is_in_doubt(healing) and (waits or await is_abandoned(afr, gfid)):
                         await _settle(healing, found)
-                except (HealBlocked, MembershipChanged):
+                except HealBlocked, MembershipChanged:
                     waiting.append(gfid)
 
 

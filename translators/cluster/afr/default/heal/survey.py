@@ -68,7 +68,7 @@ async def entries_to_heal(healing: HealContext, repair: Repair) -> Listings:
     try:
         await _repair_journaled(healing, repair)
         return await _survey(healing, epoch)
-    except (OSError, HealDeferred):
+    except OSError, HealDeferred:
         failed.add(healing.gfid)
         healing.progress = True  # so that another pass follows
         raise

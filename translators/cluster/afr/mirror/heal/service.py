@@ -76,7 +76,7 @@ class Faults:
         """Convert unexpected exceptions to EIO."""
         try:
             yield
-        except (OSError, NotHealed):
+        except OSError, NotHealed:
             raise
         except Exception as fault:
             raise OSError(errno.EIO, self.report(fault, what)) from fault
