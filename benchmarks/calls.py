@@ -42,9 +42,9 @@ class Size(NamedTuple):
 
 QUICK_SIZE = Size(turns=1, calls=2, puts=1, puts_per_caller=1, large_put=2 << 20)
 
-Steps = Callable[[Size, int], dict[str, Request]]
+type Steps = Callable[[Size, int], dict[str, Request]]
 """Returns the requests of a turn by name, in the order in which they must run."""
-Start = Callable[[ExitStack, str], System]
+type Start = Callable[[ExitStack, str], System]
 
 
 class Setting(NamedTuple):

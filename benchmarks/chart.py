@@ -69,7 +69,7 @@ WIDTH, LINE = 760, 22
 PARITY, REACH = 505, 215  # the x of ratio 1, and the longest bar
 FASTER, SLOWER = "#2b7bba", "#d9822b"
 
-Ratios = Mapping[str, Mapping[str, float]]
+type Ratios = Mapping[str, Mapping[str, float]]
 
 
 def read_ratios(path: Path) -> dict[tuple[str, str], float]:

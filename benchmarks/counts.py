@@ -43,8 +43,8 @@ CALLS, ENTRIES, CLIENTS = 32, 200, 8
 BLOCK = b"x" * 4096
 DATA, SIBLING = "/srv/app/data", "/srv/app/data2"
 
-Caller = Callable[[int], Awaitable[object]]
-Operation = Callable[[Volume, int], Awaitable[object]]
+type Caller = Callable[[int], Awaitable[object]]
+type Operation = Callable[[Volume, int], Awaitable[object]]
 """Both take the number of the call."""
 
 
@@ -228,7 +228,7 @@ async def scandir(volume: Volume, number: int) -> None:
 
 # --- workloads --------------------------------------------------------------------------------------------------------
 
-Workload = Callable[[Cluster], Awaitable[Counts]]
+type Workload = Callable[[Cluster], Awaitable[Counts]]
 
 
 def repeated(operation: Operation, callers: int = 1, calls: int = CALLS, pause: float = 0) -> Workload:

@@ -116,7 +116,7 @@ async def by_listing(graph: Graph, first: int, end: int) -> None:
     graph.top.release(fd)
 
 
-Access = Callable[[Any, int, int], Awaitable[None]]
+type Access = Callable[[Any, int, int], Awaitable[None]]
 
 
 async def by_path(vol: volgraph.Volume, first: int, end: int) -> None:

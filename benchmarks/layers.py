@@ -49,9 +49,9 @@ WARM_UP = 10
 """The number of untimed files per turn, because the first change in a directory takes its eager lock."""
 DIRECTORY = "/folder"
 
-Function = tuple[str, int, str]
+type Function = tuple[str, int, str]
 """File, line and name, as `pstats` has them. Functions in C have the file `~`."""
-Step = Callable[[int], Awaitable[object]]
+type Step = Callable[[int], Awaitable[object]]
 
 
 @attrs.define

@@ -50,7 +50,7 @@ class Series:
         return statistics.median(self.times(clock))
 
 
-Turn = dict[str, tuple[float, float]]
+type Turn = dict[str, tuple[float, float]]
 """The wall and CPU seconds per call of each step of a turn."""
 
 

@@ -58,7 +58,7 @@ GIT_SETTINGS = ("user.name=a", "user.email=a@example.org", "gc.auto=0", "core.pr
 GIT = ("git", *(word for setting in GIT_SETTINGS for word in ("-c", setting)))
 IMPORT = "import sys; sys.path.insert(0, sys.argv[1]); [__import__(name) for name in sys.argv[2:]]"
 
-Command = Sequence[str | Path]
+type Command = Sequence[str | Path]
 _busy = threading.RLock()
 """Held while a command runs. Mounts are measured concurrently, but only their pauses overlap."""
 

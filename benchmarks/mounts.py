@@ -25,8 +25,8 @@ TURNS = 2
 BLOCKS = 200
 SOURCE = Path(__file__).parents[1]
 
-Seconds = dict[str, float]
-Mounter = Callable[[Path], AbstractContextManager[Path]]
+type Seconds = dict[str, float]
+type Mounter = Callable[[Path], AbstractContextManager[Path]]
 """Mounts a volume whose bricks are in the given directory."""
 
 

@@ -38,7 +38,7 @@ LABELS = {
     "large": "1 MiB read",
 }
 
-Step = Callable[[int], Awaitable[object]]
+type Step = Callable[[int], Awaitable[object]]
 
 
 async def paths(scale: Scale) -> Table:

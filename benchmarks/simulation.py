@@ -11,7 +11,7 @@ import selectors
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import anyio
 
@@ -20,8 +20,6 @@ from volgraph.graph import Translator
 from volgraph.testing import SimNetwork, simulated
 from volgraph.testing.runtime.loop import now
 from volgraph.translators import Afr, Client, Memory, Server, WriteBehind
-
-R = TypeVar("R")
 
 SEED = 1
 PORT = 24007
@@ -54,7 +52,7 @@ class _VirtualLoop(asyncio.SelectorEventLoop):
         return self._skipper.now
 
 
-def simulate(main: Coroutine[Any, Any, R]) -> R:
+def simulate[R](main: Coroutine[Any, Any, R]) -> R:
     """Run a coroutine in virtual time, with tasks in asyncio's order.
 
     The testing kit's loop shuffles tasks. A lock then overtakes its create, which costs extra round trips.

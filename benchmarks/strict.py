@@ -25,8 +25,8 @@ BLOCK = bytes(4096)
 CREATE, MOVE = "create + 4 KiB write + close", "move between directories"
 OUTAGE, OUTAGE_STEPS = "local bricks, one offline", (CREATE, "mkdir")
 
-Build = Callable[..., Afr]
-Step = Callable[[int], Awaitable[object]]
+type Build = Callable[..., Afr]
+type Step = Callable[[int], Awaitable[object]]
 
 
 def steps(volume: volgraph.Volume, file: volgraph.File) -> dict[str, Step]:

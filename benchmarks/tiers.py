@@ -38,8 +38,8 @@ SMALL = b"s" * 4096
 REPEATS = 8
 """Each operation runs this many times in a row."""
 
-Figures = dict[str, float]
-Operation = Callable[[volgraph.Volume, int], Awaitable[object]]
+type Figures = dict[str, float]
+type Operation = Callable[[volgraph.Volume, int], Awaitable[object]]
 
 OPERATIONS: dict[str, Operation] = {
     "create 4 KiB": lambda volume, number: _write(volume, f"/d/f{number}", "w", SMALL),

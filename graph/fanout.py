@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
+from typing import Any, Concatenate
 
 from attrs import define
 
@@ -17,9 +17,7 @@ from .runtime.futures import ReadyReply, ReplyFuture, all_settled
 from .runtime.tasks import started
 from .translator import Translator
 
-R = TypeVar("R")
-P = ParamSpec("P")
-Fop = Callable[Concatenate[Any, P], Awaitable[R]]
+type Fop[**P, R] = Callable[Concatenate[Any, P], Awaitable[R]]
 """A fop as an unbound method, such as `Translator.writev`."""
 
 _NO_SPACE = frozenset((errno.ENOSPC, errno.EDQUOT))
@@ -27,7 +25,7 @@ _NO_SPACE = frozenset((errno.ENOSPC, errno.EDQUOT))
 
 
 @define(eq=False)
-class Outcome(Generic[R]):
+class Outcome[R]:
     """The result of a fop on one child: a reply or an OSError."""
 
     child: Translator
@@ -52,7 +50,7 @@ class Outcome(Generic[R]):
         return 0 if self.error is None else self.error.errno or 0
 
 
-class Answers(Generic[R]):
+class Answers[R]:
     """The outcomes of one fop wound to several children. Some may still be in flight.
 
     Every child has already been called. A task waiting in `all()` may therefore be cancelled, and another may call
@@ -78,7 +76,7 @@ class Answers(Generic[R]):
         """True if `all` would neither wait nor raise."""
         return not self._in_flight and self._bug is None
 
-    def wind(self, children: Sequence[Translator], fop: Fop[P, R], *args: P.args, **kwargs: P.kwargs) -> None:
+    def wind[**P](self, children: Sequence[Translator], fop: Fop[P, R], *args: P.args, **kwargs: P.kwargs) -> None:
         """Call the fop on these children too, without awaiting."""
         name, outcomes = fop.__name__, self.outcomes
         for child in children:
@@ -94,7 +92,7 @@ class Answers(Generic[R]):
             else:
                 self._await(outcome, answer)
 
-    def call(self, children: Sequence[Translator], function: Fop[P, R], *args: P.args, **kwargs: P.kwargs) -> None:
+    def call[**P](self, children: Sequence[Translator], function: Fop[P, R], *args: P.args, **kwargs: P.kwargs) -> None:
         """Like `wind`, for a function that takes the child first, such as `resolve`."""
         for child in children:
             try:
@@ -184,14 +182,16 @@ def _name_child(error: OSError, child: Translator) -> None:
     error.filename = f"{child.name}: {subject}" if isinstance(subject, str) and subject != child.name else child.name
 
 
-def wind(children: Sequence[Translator], fop: Fop[P, R], *args: P.args, **kwargs: P.kwargs) -> Answers[R]:
+def wind[**P, R](children: Sequence[Translator], fop: Fop[P, R], *args: P.args, **kwargs: P.kwargs) -> Answers[R]:
     """Call one fop on every child with the same arguments, without awaiting."""
     answers: Answers[R] = Answers()
     answers.wind(children, fop, *args, **kwargs)
     return answers
 
 
-def call_each(children: Sequence[Translator], function: Fop[P, R], *args: P.args, **kwargs: P.kwargs) -> Answers[R]:
+def call_each[**P, R](
+    children: Sequence[Translator], function: Fop[P, R], *args: P.args, **kwargs: P.kwargs
+) -> Answers[R]:
     """Like `wind`, for a function that takes the child first, such as `resolve`."""
     answers: Answers[R] = Answers()
     answers.call(children, function, *args, **kwargs)
@@ -232,7 +232,7 @@ def _with_replies(children: Sequence[Translator], replies: list[Any]) -> Answers
     return answers
 
 
-async def fan_out(
+async def fan_out[**P, R](
     children: Sequence[Translator], fop: Fop[P, R], *args: P.args, **kwargs: P.kwargs
 ) -> list[Outcome[R]]:
     """Call one fop on every child concurrently. Wait for all, and return the outcomes in the order of the children."""
@@ -251,6 +251,6 @@ class Chain(Answers[Any]):
         super().__init__()
         self.steps: list[Step] = []
 
-    def wind(self, children: Sequence[Translator], fop: Fop[P, R], *args: P.args, **kwargs: P.kwargs) -> None:
+    def wind[**P, R](self, children: Sequence[Translator], fop: Fop[P, R], *args: P.args, **kwargs: P.kwargs) -> None:
         assert not kwargs
         self.steps.append((fop.__name__, args))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import StrEnum
-from typing import TypeAlias
 
 from attrs import define, field, frozen
 
@@ -122,4 +121,4 @@ class RestoreReport:
         return not (self.missed or self.lacks_pending)
 
 
-RestoreProgress: TypeAlias = Callable[[RestoreReport], object]
+type RestoreProgress = Callable[[RestoreReport], object]

@@ -14,7 +14,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Awaitable, Callable, Mapping
 from enum import Enum, IntFlag
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate
 
 from .errors import fail
 from .replies import (
@@ -39,10 +39,6 @@ from .replies import (
 )
 from .types import Buffer, Call, EntryLockCommand, Fd, Flock, Loc, LockCommand, LockType, NewAttributes, XattropKind
 
-R = TypeVar("R")
-P = ParamSpec("P")
-F = TypeVar("F", bound=Callable[..., Any])
-
 
 class FopKind(Enum):
     """What a fop reads or changes. Replication treats all fops of one kind alike."""
@@ -60,7 +56,7 @@ FOPS: dict[str, FopKind] = {}
 """The kind of every fop, by name, in declaration order."""
 
 
-def fop(kind: FopKind) -> Callable[[F], F]:
+def fop[F: Callable[..., Any]](kind: FopKind) -> Callable[[F], F]:
     """Return a decorator that registers a method in `FOPS`."""
 
     def declare(method: F) -> F:
@@ -79,7 +75,7 @@ class Fops:
     name: str
     children: tuple[Fops, ...]
 
-    def relay(
+    def relay[**P, R](
         self, fop: Callable[Concatenate[Any, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
     ) -> Awaitable[R]:
         """Forward a fop that the class does not override. Override this to observe or reject all such fops.

@@ -8,7 +8,7 @@ import stat
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from enum import StrEnum
-from typing import Self, TypeAlias
+from typing import Self
 
 from attrs import define, field, frozen
 
@@ -217,7 +217,7 @@ class Resolution:
         return bool(self.rule or self.source)
 
 
-Progress: TypeAlias = Callable[[HealReport], object]
+type Progress = Callable[[HealReport], object]
 
 
 def _ignore(report: HealReport) -> None:

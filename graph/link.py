@@ -25,7 +25,7 @@ from .translator import EVERYTHING, Capability, Translator
 
 # --- validation -------------------------------------------------------------------------------------------------------
 
-Capabilities = frozenset[Capability]
+type Capabilities = frozenset[Capability]
 
 
 def capabilities(node: Translator, known: Mapping[Translator, Capabilities]) -> Capabilities:

@@ -13,7 +13,7 @@ import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from types import FunctionType, GenericAlias
-from typing import Any, Literal, TypeAlias, TypeVar, get_args, get_origin
+from typing import Any, Literal, get_args, get_origin
 
 import attrs
 from attrs import frozen
@@ -26,15 +26,14 @@ METADATA_KEY = "volgraph.option"
 REDACTED = "***"
 """Shown in place of the value of a secret option."""
 
-T = TypeVar("T")
-Converted: TypeAlias = T | Any
+type Converted[T] = T | Any
 """The annotation for an option that stores a `T`, but also accepts other forms, such as a `Path` or "1KB".
 
 Type checkers use one annotation for both the attribute and the keyword, and cannot see the converter of `option`. With
 this one they check uses of the attribute as `T`, and leave the argument to the check at run time.
 """
 
-EffectCheck: TypeAlias = Callable[[Any, str], Iterable[str]]
+type EffectCheck = Callable[[Any, str], Iterable[str]]
 """Takes a node and the key of an option that is set. Returns a warning for each part of it that has no effect."""
 
 

@@ -12,7 +12,7 @@ import operator
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import accumulate
 from types import MappingProxyType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 import attrs
 from attrs import field, frozen
@@ -25,8 +25,6 @@ from .status.meter import BOUNDS as BOUNDS
 from .status.meter import READS, WRITES, Counter, Meter, metered_with
 from .status.text import human
 from .translator import Translator
-
-T = TypeVar("T")
 
 JSON_VERSION = 1
 NAME_MAX = 4096
@@ -217,7 +215,7 @@ def _require(is_valid: bool, what: str) -> None:
         raise OSError(errno.EPROTO, f"invalid profile: bad {what}")
 
 
-def _list_of(value: Any, decode: Callable[[Any], T]) -> tuple[T, ...]:
+def _list_of[T](value: Any, decode: Callable[[Any], T]) -> tuple[T, ...]:
     _require(isinstance(value, list) and len(value) <= PATHS_MAX, "list")
     return tuple(map(decode, value))
 

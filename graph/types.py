@@ -8,18 +8,18 @@ from __future__ import annotations
 import stat as mode_bits
 from collections.abc import Mapping
 from enum import IntEnum
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 import attrs
 from attrs import define, field
 
-Buffer: TypeAlias = bytes | bytearray | memoryview
+Buffer = bytes | bytearray | memoryview  # not a `type` alias, which `isinstance` would refuse
 """File data on its way to or from a brick. Translators forward it without copying."""
 
-XValue: TypeAlias = Any
+type XValue = Any
 """An xdata value: int, str, bytes, Gfid, float or Iatt. The wire protocol supports no other types."""
 
-Xdata: TypeAlias = Mapping[str, XValue]
+type Xdata = Mapping[str, XValue]
 """Extra keys that accompany a call or a reply. A node forwards those that it does not know."""
 
 NAME_BYTES_MAX = 255

@@ -10,7 +10,6 @@ from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from functools import partial
 from itertools import product
-from typing import TypeAlias
 
 from attrs import define, field
 
@@ -212,7 +211,7 @@ async def listing(
     return found
 
 
-Tolerated: TypeAlias = Collection[int] | None
+type Tolerated = Collection[int] | None
 """The errnos of what a walk may skip, or None for all. It raises any other error."""
 
 

@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager, suppress
 from functools import cache, partial
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias
+from typing import TYPE_CHECKING, Any, NoReturn
 from weakref import WeakSet, ref
 
 import anyio
@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 
 log = get_logger()
 
-Use: TypeAlias = list[tuple[type[Translator], str, dict[str, Any], Mapping[str, Setting], list[str]]]
+type Use = list[tuple[type[Translator], str, dict[str, Any], Mapping[str, Setting], list[str]]]
 """A graph's fingerprint: each node's class, name, options, settings and children, children first."""
 
 _graph_holders: list[Keeper] = []
@@ -271,7 +271,7 @@ host.register_at_fork(after_in_child=_in_forked_child)
 
 # --- connections of blocking volumes ----------------------------------------------------------------------------------
 
-Link: TypeAlias = Callable[[Source], Awaitable[Graph]]
+type Link = Callable[[Source], Awaitable[Graph]]
 
 
 @define(eq=False)

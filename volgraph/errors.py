@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import os
-from typing import NoReturn, TypeAlias
+from typing import NoReturn
 
 from volgraph.graph import host
 
-StrPath: TypeAlias = str | bytes | os.PathLike[str] | os.PathLike[bytes]
+type StrPath = str | bytes | os.PathLike[str] | os.PathLike[bytes]
 """A path inside a volume, of any type that `os` accepts."""
 
 CLOSED = "the volume is closed: open it again"

@@ -7,16 +7,13 @@ import time
 from collections.abc import Callable
 from threading import get_ident
 from types import FrameType
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 SECONDS_MAX = 60.0
 """The limit on the wait. An import that takes longer is itself blocked, perhaps on this fork."""
 LOOK_SECONDS = 0.0005
 
 
-class PerProcess(Generic[T]):
+class PerProcess[T]:
     """A value that each process creates on first use.
 
     A child keeps its parent's value, since collecting that would run its cleanup. `create` must have no side effect:

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, asynccontextmanager
 from functools import partial, wraps
 from types import TracebackType
-from typing import NoReturn, ParamSpec, TypeAlias
+from typing import NoReturn
 
 from volgraph.graph import Graph, Seams, State, Translator, all_that_is_wrong, fail, host, link
 from volgraph.graph.graph import Origin
@@ -105,19 +105,18 @@ async def fetch_with_retry(
 
 # --- opening a volume -------------------------------------------------------------------------------------------------
 
-P = ParamSpec("P")
 
 log = get_logger()
 
 
-Source: TypeAlias = StrPath | Spec | Translator
+type Source = StrPath | Spec | Translator
 """What a volume is opened from: a spec's path or text, `gluster://HOST[:PORT]/ID`, a `Spec`, or a top translator."""
 
 SPEC_TEXT = re.compile(r"^[ \t]*(volume[ \t]|volumes:).*\n", re.MULTILINE)
 """Distinguishes the text of a spec from a path."""
 YAML = re.compile(r"^volumes:", re.MULTILINE)
 
-Types: TypeAlias = Mapping[str, type[Translator]]
+type Types = Mapping[str, type[Translator]]
 
 WAIT_SECONDS = 10.0
 """The default for `wait`."""
@@ -153,7 +152,7 @@ class Opened(AbstractAsyncContextManager[Volume]):
 WITH_OR_CONNECT = "write `async with volgraph.open(...) as vol:`, or `vol = await volgraph.connect(...)`"
 
 
-def returns_opened(make: Callable[P, AbstractAsyncContextManager[Volume]]) -> Callable[P, Opened]:
+def returns_opened[**P](make: Callable[P, AbstractAsyncContextManager[Volume]]) -> Callable[P, Opened]:
     @wraps(make)
     def opened(*args: P.args, **kwargs: P.kwargs) -> Opened:
         return Opened(make(*args, **kwargs))

@@ -17,7 +17,7 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
 from itertools import chain
 from types import TracebackType
-from typing import Any, NoReturn, TypeAlias
+from typing import Any, NoReturn
 
 import anyio
 import attrs
@@ -89,7 +89,7 @@ ATTEMPTS_MAX = 5
 COPY_SECONDS = 10.0
 """How long calls wait for those copies."""
 
-Stale: TypeAlias = Mapping[Translator, Mapping[str, Sequence[str]]]
+type Stale = Mapping[Translator, Mapping[str, Sequence[str]]]
 """`Handover.stale_replicas` of each mirror."""
 
 RESTART = Remedy("restart the process to apply this change")

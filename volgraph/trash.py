@@ -15,7 +15,6 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
-from typing import TypeAlias
 
 import attrs
 from attrs import define, field, frozen
@@ -55,7 +54,7 @@ PAUSE_SECONDS = 60.0
 JOURNAL_SUFFIXES = ("journal", "wal", "shm")
 """SQLite applies `NAME-SUFFIX` to the database `NAME`, even if it belongs to another version."""
 
-Time: TypeAlias = datetime | float
+type Time = datetime | float
 """A `datetime`, which is local time unless it has a zone, or seconds since the epoch."""
 
 

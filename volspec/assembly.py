@@ -13,7 +13,7 @@ from .source import FIRST, WORD_SIZE_MAX, Position, Source, canonical, forbidden
 from .spec import Spec
 from .volume import Option, Volume, Word
 
-VolumeValues = tuple[str, str, Mapping[str, str], Sequence[str]]
+type VolumeValues = tuple[str, str, Mapping[str, str], Sequence[str]]
 
 
 @attrs.define(eq=False, repr=False)

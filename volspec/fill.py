@@ -22,9 +22,9 @@ from .source import FILE_SIZE_MAX, FIRST, FORBIDDEN_CLASS, WORD_SIZE_MAX, Positi
 
 COMMAND_OUTPUT_MAX = 64 << 10
 
-Params = Mapping[str, str | int | os.PathLike[str]]
+type Params = Mapping[str, str | int | os.PathLike[str]]
 """The values for `${NAME}` in a spec, by name."""
-CommandRunner = Callable[[str], str]
+type CommandRunner = Callable[[str], str]
 """Receives the text of a command in backticks, and returns its output."""
 
 _NAME = r"[A-Za-z_][A-Za-z0-9_.-]*"

@@ -46,7 +46,7 @@ class Flawed(Word):
     """A placeholder for an invalid word. Its problem has been recorded, and the parser can continue after it."""
 
 
-Token = Word | Keyword
+type Token = Word | Keyword
 
 
 def tokens(text: str, filler: Filler, problems: Problems) -> Iterator[Token]:

@@ -18,9 +18,9 @@ from .source import FILE_SIZE_MAX, FIRST, VOLFILE_LINE_END, YAML_LINE_END, Sourc
 from .spec import YAML_SUFFIXES as YAML_SUFFIXES
 from .spec import Spec
 
-Dialect = Literal["modern", "1.3"]
+type Dialect = Literal["modern", "1.3"]
 """The grammar of a volfile: that of current GlusterFS, or of GlusterFS 1.3."""
-Format = Literal["vol", "yaml"]
+type Format = Literal["vol", "yaml"]
 """The format of a spec: a volfile or YAML."""
 
 SCHEME = "gluster://"

@@ -33,7 +33,7 @@ INSTALLED, MOUNT_POINT = "/etc/volgraph/data", "/mnt/data"
 """The paths in the generated units."""
 IN_MEMORY = "/dev/shm"
 
-Process = subprocess.Popen[str]
+type Process = subprocess.Popen[str]
 
 
 class System:

@@ -11,7 +11,7 @@ ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 README_LINKS = 4  # for each part
 
-MenuEntry = str | dict[str, Any]
+type MenuEntry = str | dict[str, Any]
 """The path of a page, or a title with a path or a list of entries."""
 
 

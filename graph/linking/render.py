@@ -6,7 +6,7 @@ No traversal of the graph is recursive, because specs may be deep.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import attrs
 from attrs import frozen
@@ -14,8 +14,6 @@ from attrs import frozen
 from ..graph import children_first
 from ..options import REDACTED, options_of
 from ..translator import Translator
-
-T = TypeVar("T")
 
 
 @frozen
@@ -40,7 +38,7 @@ def tree(top: Translator, describe: Callable[[Translator], str] = label, strokes
     return drawn(top, describe, lambda node: node.below, lambda node: node, strokes or Strokes())
 
 
-def drawn(
+def drawn[T](
     top: T,
     describe: Callable[[T], str],
     below: Callable[[T], Sequence[T]],

@@ -12,7 +12,7 @@ import errno
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import closing
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import anyio
 from attrs import frozen
@@ -31,10 +31,8 @@ log = get_logger()
 SECRET_SECONDS = 10.0
 """How long a reload waits for the file of a secret. Calls continue in the meantime."""
 
-T = TypeVar("T")
 
-
-class SecretFile(Generic[T]):
+class SecretFile[T]:
     """A secret that is read once, on a thread.
 
     `read` returns the secret in the form that the node needs, or raises an OSError that names the file.

@@ -38,7 +38,7 @@ from ..translator import (
 from ..types import Call, EntryLockCommand, Flock, LockType
 from .class_checks import plugin_classes
 
-Fop = Callable[..., Awaitable[Any]]
+type Fop = Callable[..., Awaitable[Any]]
 
 DRAIN_SECONDS = 30.0
 """How long a plugin gets to end its requests after an outage."""

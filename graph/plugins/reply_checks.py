@@ -118,7 +118,7 @@ class NoReply:
         raise InvalidReply(self._why)
 
 
-Fop = Callable[..., Any]
+type Fop = Callable[..., Any]
 
 
 def checked_fops(node: Translator) -> dict[str, Callable[..., Awaitable[Any]]]:

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Itera
 from contextlib import asynccontextmanager
 from functools import partial
 from inspect import CORO_CREATED, getcoroutinestate
-from typing import Any, TypeVar
+from typing import Any
 
 import anyio
 import anyio.abc
@@ -20,8 +20,7 @@ import anyio.abc
 from ..errors import fail
 from .tasks import checkpoint, has_event_loop
 
-T = TypeVar("T")
-Work = Callable[[], Awaitable[object]]
+type Work = Callable[[], Awaitable[object]]
 
 CONCURRENCY = 16
 """The default limit on the work in flight. It also bounds the open files, which a limit on bytes cannot."""
@@ -173,7 +172,7 @@ async def open_window(
         raise fail(errno.ECANCELED)
 
 
-async def run_concurrently(
+async def run_concurrently[T](
     work: Callable[[T], Awaitable[object]],
     items: Iterable[T],
     limit: int = CONCURRENCY,

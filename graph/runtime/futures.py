@@ -9,11 +9,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Generator
 from functools import partial
-from typing import Any, Generic, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from .. import replies
-
-R = TypeVar("R")
 
 running_loop = asyncio._get_running_loop
 """Return the running asyncio loop, or None on trio and in a thread without a loop.
@@ -41,7 +39,7 @@ for _reply in vars(replies).values():
                 setattr(Awaited, _name, property(partial(_not_yet, _name)))
 
 
-class ReadyReply(Awaited, Generic[R]):
+class ReadyReply[R](Awaited):
     """A reply that was ready when the fop was called. Awaiting it never yields."""
 
     __slots__ = ("value",)
@@ -54,7 +52,7 @@ class ReadyReply(Awaited, Generic[R]):
         yield
 
 
-class ReplyFuture(Awaited, Generic[R]):
+class ReplyFuture[R](Awaited):
     """A pending reply. Cancelling a task that awaits it does not stop the work, and it can be awaited again."""
 
     __slots__ = ("_error", "_value", "_wakers", "settled")
@@ -138,7 +136,7 @@ def _wake(future: asyncio.Future[None]) -> None:
         future.set_result(None)
 
 
-def _suspended_on_trio(wakers: list[Callable[[], None]]) -> Generator[Any, Any, None]:
+def _suspended_on_trio(wakers: list[Callable[[], None]]) -> Generator[Any, Any]:
     """Suspend the current task until the callback that this appends to `wakers` is called."""
     import trio  # deferred: asyncio applications do not need trio
 

@@ -15,12 +15,9 @@ import re
 import unicodedata
 from collections import defaultdict
 from collections.abc import Callable
-from typing import TypeVar
 
 from .. import host
 from .syscalls import is_ordinary_directory
-
-T = TypeVar("T")
 
 NO_SUCH_NAME = frozenset((errno.ENOENT, errno.ENAMETOOLONG, errno.EINVAL, errno.EILSEQ))
 """How file systems reject a name that they cannot store."""
@@ -75,7 +72,7 @@ class LocalNames:
         self._listings: dict[str, defaultdict[str, set[str]]] = {}
         """The names in each directory, grouped by `_folded`."""
 
-    def create(self, path: str, make: Callable[[], T], via: str = "") -> T:
+    def create[T](self, path: str, make: Callable[[], T], via: str = "") -> T:
         """Call `make`, which creates `path` exclusively. `FileExistsError` then means that this very name exists."""
         if host.IS_WINDOWS:
             require_storable(os.path.basename(path), path)

@@ -8,13 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from ..fops import FOPS, FopKind
 from ..types import NULL_GFID, Call, Fd, Gfid, Loc
 from .futures import ReadyReply, ReplyFuture
-
-R = TypeVar("R")
 
 CHANGING_FOPS = frozenset(
     name for name, kind in FOPS.items() if kind in (FopKind.DATA, FopKind.METADATA, FopKind.ENTRY)
@@ -46,7 +44,7 @@ class RunningChanges:
         """Call `action` once the changes to an object have ended."""
         self._after({reply for reply, (_, gfids) in self._running.items() if gfid in gfids}, action)
 
-    def wind(self, fop: Callable[..., Awaitable[R]], /, *args: Any, **kwargs: Any) -> Awaitable[R]:
+    def wind[R](self, fop: Callable[..., Awaitable[R]], /, *args: Any, **kwargs: Any) -> Awaitable[R]:
         """Call a fop that may release locks, once its client's changes to its object have ended.
 
         Acquisitions must pass through here too, or they would overtake a release. `fop` must not be a coroutine.
@@ -91,7 +89,7 @@ def scope_of(args: Iterable[object]) -> tuple[str, set[Gfid]]:
     return client, gfids - {NULL_GFID}
 
 
-def settle_with(reply: ReplyFuture[R], fop: Callable[[], Awaitable[R]]) -> None:
+def settle_with[R](reply: ReplyFuture[R], fop: Callable[[], Awaitable[R]]) -> None:
     """Call a fop that is not a coroutine, and forward its outcome to `reply`."""
     try:
         outcome = fop()

@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import anyio
 from attrs import define, field
@@ -32,13 +32,12 @@ from .syscalls import Disk
 # --- thread pool ------------------------------------------------------------------------------------------------------
 # A few threads for blocking calls: fsync, cold reads, large deletes. One wake-up of the loop collects all results.
 
-R = TypeVar("R")
 
 THREADS = 4
 FAULT_SIGNALS = frozenset(host.signals("SEGV", "BUS", "FPE", "ILL", "ABRT", "TRAP"))
 """Signals that report a fault in the thread itself. They are never blocked."""
 
-Work = tuple[ReplyFuture[Any], Callable[..., Any], tuple[object, ...]]
+type Work = tuple[ReplyFuture[Any], Callable[..., Any], tuple[object, ...]]
 
 
 class Pool:
@@ -58,7 +57,7 @@ class Pool:
         self._waking = False
         self._wake: Callable[[], None] | None = None
 
-    def run(self, call: Callable[..., R], *args: object) -> Awaitable[R]:
+    def run[R](self, call: Callable[..., R], *args: object) -> Awaitable[R]:
         if len(self._threads) < min(self._in_flight + 1, self._threads_max):
             try:
                 self._start_thread()
@@ -243,7 +242,7 @@ class Blocking(Protocol):
     disk: Disk
     """For inline system calls: cached metadata and page-cache I/O. A thread would cost 30 to 100 times as much."""
 
-    def run(self, call: Callable[..., R], *args: object) -> Awaitable[R]:
+    def run[R](self, call: Callable[..., R], *args: object) -> Awaitable[R]:
         """Run a call that will probably block (fsync, a cold scan) on a thread. It runs even if nothing awaits it."""
         ...
 

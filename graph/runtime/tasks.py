@@ -11,7 +11,7 @@ from contextvars import copy_context
 from functools import partial
 from inspect import CORO_CREATED, getcoroutinestate
 from types import CoroutineType, TracebackType, coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 import anyio
 import anyio.abc
@@ -19,8 +19,6 @@ import anyio.lowlevel
 
 from ..errors import fail
 from .futures import Awaited, ReplyFuture, running_loop
-
-R = TypeVar("R")
 
 DRAIN_SECONDS = 30.0
 """How long a closing graph waits for work in progress."""
@@ -190,7 +188,7 @@ class Tasks:
                 if work is not None:
                     discard(work)
 
-    def start(self, work: Coroutine[Any, Any, R]) -> ReplyFuture[R]:
+    def start[R](self, work: Coroutine[Any, Any, R]) -> ReplyFuture[R]:
         """Run a coroutine in the background, and return the future of its result.
 
         The future fails with ENOTCONN if the work is cancelled, either because the graph closes or because an asyncio
@@ -214,7 +212,7 @@ class Tasks:
         task.add_done_callback(partial(self._task_ended, work, future))
         return future
 
-    def _task_ended(self, work: Coroutine[Any, Any, R], future: ReplyFuture[R], task: asyncio.Task[None]) -> None:
+    def _task_ended[R](self, work: Coroutine[Any, Any, R], future: ReplyFuture[R], task: asyncio.Task[None]) -> None:
         del self._steps[task]
         self._ended(task.cancel, work, future)
 
@@ -237,7 +235,7 @@ class Tasks:
             self._guards.add(guard)
             self._working -= 1
 
-    def _start_on_trio(self, work: Coroutine[Any, Any, R], future: ReplyFuture[R]) -> None:
+    def _start_on_trio[R](self, work: Coroutine[Any, Any, R], future: ReplyFuture[R]) -> None:
         """Run `work` in a system task, which is not cancelled with its caller or with the application's tasks."""
         import trio  # deferred: asyncio applications do not need trio
 
@@ -257,7 +255,7 @@ class Tasks:
         """Return the function that cancels the calling task, if `start` has created it."""
         return next((cancel for cancel, work in self._cancel_work.items() if getattr(work, "cr_running", False)), None)
 
-    def coming(self, answer: Awaitable[R]) -> ReplyFuture[R]:
+    def coming[R](self, answer: Awaitable[R]) -> ReplyFuture[R]:
         """Return a future for any awaitable. Unlike a coroutine, it can be awaited several times or never."""
         if isinstance(answer, ReplyFuture):
             return answer
@@ -332,13 +330,13 @@ class Tasks:
             del self._daemons[work]
             self._wake_when_idle()
 
-    async def _run(self, work: Coroutine[Any, Any, R], future: ReplyFuture[R]) -> None:
+    async def _run[R](self, work: Coroutine[Any, Any, R], future: ReplyFuture[R]) -> None:
         try:
             future.resolve(await work)
         except Exception as error:
             future.reject(error)
 
-    def _ended(self, cancel: Callable[[], object], work: Coroutine[Any, Any, R], future: ReplyFuture[R]) -> None:
+    def _ended[R](self, cancel: Callable[[], object], work: Coroutine[Any, Any, R], future: ReplyFuture[R]) -> None:
         """Clean up after a task, however it ended. One that is cancelled before its first step never runs `_run`."""
         self._cancel_work.pop(cancel, None)
         discard(work)
@@ -388,12 +386,12 @@ async def _raised(bug: Exception) -> None:
     raise bug
 
 
-async def _awaited(answer: Awaitable[R]) -> R:
+async def _awaited[R](answer: Awaitable[R]) -> R:
     return await answer
 
 
 @coroutine
-def resume(work: Coroutine[Any, Any, R], awaited: Any) -> Generator[Any, Any, R]:
+def resume[R](work: Coroutine[Any, Any, R], awaited: Any) -> Generator[Any, Any, R]:
     """Resume a coroutine that has already taken its first step and yielded `awaited`."""
     while True:
         try:
@@ -408,7 +406,7 @@ def resume(work: Coroutine[Any, Any, R], awaited: Any) -> Generator[Any, Any, R]
             return end.value  # type: ignore[no-any-return]
 
 
-def started(answer: Awaitable[R], tasks: Tasks) -> Awaitable[R]:
+def started[R](answer: Awaitable[R], tasks: Tasks) -> Awaitable[R]:
     """Start a fop without awaiting it. A coroutine becomes a task of the graph; other awaitables already run."""
     if not isinstance(answer, Awaited) and isinstance(answer, Coroutine):  # the first test is faster
         return tasks.start(answer)

@@ -15,7 +15,7 @@ from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from types import CoroutineType
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 from ..errors import errno_of
 from ..features import NO_FEATURES, Compound, Features, PathQuery, Resolved, Resolver, Step
@@ -29,9 +29,8 @@ from ..translator import Translator
 from ..types import Call, EntryLockCommand, LockCommand
 from ..xdata import CONTENT_KEY, CONTENTS_KEY
 
-R = TypeVar("R")
-Fop: TypeAlias = Callable[..., Awaitable[Any]]
-Args: TypeAlias = Sequence[Any]
+type Fop = Callable[..., Awaitable[Any]]
+type Args = Sequence[Any]
 
 BOUNDS = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 """The inclusive upper bounds of the latency buckets, in seconds. One more bucket holds all slower calls."""
@@ -135,7 +134,7 @@ class Counter:
             self.errors += 1
 
 
-Record: TypeAlias = Callable[[float, bool, Args, Any, BaseException | None], None]
+type Record = Callable[[float, bool, Args, Any, BaseException | None], None]
 
 
 def _follow(answer: Any, counter: Counter, record: Record, began: float, waits: bool, args: Args) -> Awaitable[Any]:
@@ -213,7 +212,7 @@ def metered_with(nodes: Sequence[Translator]) -> list[Translator]:
     return found
 
 
-def call_directly(node: Translator, name: str, function: Callable[..., R], *args: object) -> R:
+def call_directly[R](node: Translator, name: str, function: Callable[..., R], *args: object) -> R:
     """Run a healer's `direct_read` or `direct_write` of a file on a brick, and count it if the brick is metered."""
     meter = node._profile_meter
     if not isinstance(meter, Meter):

@@ -48,7 +48,7 @@ def in_its_tier(history: History, optimistic: bool) -> object:
 
 CASES = [in_its_tier(*case) for case in PLAYED]
 
-MirrorOf = Callable[[History], Mirror]
+type MirrorOf = Callable[[History], Mirror]
 
 
 def name_of(played: tuple[History, bool]) -> str:

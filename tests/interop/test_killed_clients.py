@@ -24,7 +24,7 @@ ALWAYS_PRE_OP: dict[str, Option] = {"optimistic-change-log": "off", "self-heal-d
 UNHEALED_BY_GLUSTERSHD = ("rename-over", "rename-directory", "rename-directory-over")
 """Interrupted renames that glustershd never heals, even its own: two objects at one name, or a directory at two."""
 
-History = Callable[[Driver], None]
+type History = Callable[[Driver], None]
 
 
 @pytest.fixture(params=[client_killed_after_writes, nightly(brick_and_client_killed_mid_change)])

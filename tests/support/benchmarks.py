@@ -12,7 +12,7 @@ from benchmarks.measure import FULL, QUICK
 from benchmarks.trees import file_counts
 from tests.support.paths import ROOT
 
-Tables = dict[str, dict[str, Any]]
+type Tables = dict[str, dict[str, Any]]
 
 
 def quick_run(directory: Path, *tables: str, path: str | None = None) -> tuple[str, Tables]:

@@ -18,8 +18,8 @@ from tests.support.paths import ROOT
 from tests.support.waiting import HANG_SECONDS
 from volgraph.command import main
 
-Run = Callable[..., tuple[int, str]]
-Runner = Callable[..., tuple[int, str, str]]
+type Run = Callable[..., tuple[int, str]]
+type Runner = Callable[..., tuple[int, str, str]]
 
 VOLGRAPH = [sys.executable, "-m", "volgraph"]
 

@@ -18,7 +18,7 @@ from volgraph.sync.volume import FileSync, VolumeSync
 from volgraph.translators import Afr, Memory, Posix
 from volgraph.vfs.file import File
 
-Do = Callable[..., Awaitable[Any]]
+type Do = Callable[..., Awaitable[Any]]
 """Calls a method of a volume or a file: `await do(vol.stat, path)`."""
 
 INNER = {"close", "aclose", "graph", "drop", "pread_buffer", "set_attributes", "set_xattrs", "xattrs", "closed", "name"}

@@ -8,7 +8,7 @@ import posixpath
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
 from contextlib import asynccontextmanager, nullcontext
 from functools import partial
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 import attrs
 
@@ -47,8 +47,6 @@ from volgraph.vfs.staging import is_staged
 from .paths import PathTracker
 
 log = get_logger()
-
-R = TypeVar("R")
 
 
 @attrs.frozen
@@ -111,7 +109,7 @@ class Change:
         return self.call.with_xdata({PRE_IMAGE_KEY: expecting(NULL_GFID, self.old.gfid), CHECK_ONLY_KEY: 1})
 
 
-Effect: TypeAlias = Callable[[int], tuple[int | None, bool]]
+type Effect = Callable[[int], tuple[int | None, bool]]
 """Maps the old size of an object to `Change.size` and `Change.overwrites`."""
 
 
@@ -148,7 +146,7 @@ class ChangeHook(PathTracker):
     _last_waiters: dict[Hashable, ReplyFuture[None]] = attrs.field(init=False, factory=dict, repr=False)
     """For each key that is `locked`, the future that the last task in its queue resolves when it is done."""
 
-    async def around(self, change: Change, apply: Callable[[], Awaitable[R]]) -> R:
+    async def around[R](self, change: Change, apply: Callable[[], Awaitable[R]]) -> R:
         """Handle a change: `await apply()` sends the fop to the child, and its reply must be returned.
 
         Raise an `OSError` to refuse the change.
@@ -351,7 +349,7 @@ class ChangeHook(PathTracker):
         return reply
 
 
-async def _unless_absent(answer: Awaitable[R]) -> R | None:
+async def _unless_absent[R](answer: Awaitable[R]) -> R | None:
     try:
         return await answer
     except OSError as error:

@@ -18,7 +18,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from types import CoroutineType
-from typing import Any, ClassVar, Concatenate, NamedTuple, ParamSpec, TypeVar
+from typing import Any, ClassVar, Concatenate, NamedTuple
 
 import anyio
 import attrs
@@ -66,8 +66,6 @@ from ..storage.fd_locks import FdLocks
 
 log = get_logger()
 
-R = TypeVar("R")
-P = ParamSpec("P")
 
 OPENING = frozenset(("open", "create", "opendir"))
 LISTING = frozenset(("readdir", "readdirp"))
@@ -181,7 +179,7 @@ class Exchange(Translator):
 
     # --- calls -------------------------------------------------------------------------------------------------------
 
-    def relay(
+    def relay[**P, R](
         self, fop: Callable[Concatenate[Any, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
     ) -> Awaitable[R]:
         return self._forward(fop.__name__, args, kwargs)
@@ -243,7 +241,7 @@ class Exchange(Translator):
         answer = getattr(self.children[0], name)(call, fd, size, offset)
         return ReadyReply(record(answer.value)) if isinstance(answer, ReadyReply) else record_later()
 
-    def _track(self, answer: Awaitable[R]) -> Awaitable[R]:
+    def _track[R](self, answer: Awaitable[R]) -> Awaitable[R]:
         """Count a call as in flight until it has finished. A coroutine is not wrapped, which would slow it down."""
         if type(answer) is CoroutineType:
             self._coroutines.append(answer)
@@ -485,7 +483,7 @@ class Exchange(Translator):
             waiting.resolve(None)
 
 
-def _on_success(answer: Awaitable[R], then: Callable[[], None]) -> Awaitable[R]:
+def _on_success[R](answer: Awaitable[R], then: Callable[[], None]) -> Awaitable[R]:
     """Return `answer`, or an equivalent. Call `then` once it has succeeded, before its caller continues."""
     if isinstance(answer, ReadyReply):
         then()
@@ -497,7 +495,7 @@ def _on_success(answer: Awaitable[R], then: Callable[[], None]) -> Awaitable[R]:
     return answer
 
 
-async def _await_then(answer: Awaitable[R], then: Callable[[], None]) -> R:
+async def _await_then[R](answer: Awaitable[R], then: Callable[[], None]) -> R:
     reply = await answer
     then()
     return reply
@@ -537,7 +535,7 @@ class Gate(Exchange):
 
         return forward
 
-    def relay(
+    def relay[**P, R](
         self, fop: Callable[Concatenate[Any, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
     ) -> Awaitable[R]:
         if self._no_calls is not None or (self._lost and self._lost_among(args)):

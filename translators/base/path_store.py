@@ -20,7 +20,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iter
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from hashlib import sha256
-from typing import Any, ClassVar, NoReturn, TypeVar
+from typing import Any, ClassVar, NoReturn
 
 import anyio
 import attrs
@@ -63,9 +63,6 @@ from ..storage.drift import Stamp
 from ..storage.locks import LockKeeper
 from ..storage.memory import PAGE, Inode, Memory, MemoryChangeJournal, MemoryStore, Place, SparseBytes
 from ..storage.missed_changes import Parts
-
-R = TypeVar("R")
-P = TypeVar("P")
 
 log = get_logger("path_store")
 
@@ -783,7 +780,7 @@ class PathStore(Translator, Diagnosable):
         for reply in waiting:
             reply.reject(fail(errno.ENOTCONN, self.name))
 
-    def implementation(self, protocol: type[P]) -> P | None:
+    def implementation[P](self, protocol: type[P]) -> P | None:
         return self._memory.implementation(protocol) if protocol is LockKeeper else super().implementation(protocol)
 
     def diagnose(self) -> Sequence[Problem]:
@@ -800,7 +797,7 @@ class PathStore(Translator, Diagnosable):
     def features(self, inherited: Features) -> Features:
         return Features(checked_rename=True, inline_contents=True, conditional_rename=True)
 
-    def relay(self, fop: Callable[..., Awaitable[R]], *args: Any, **kwargs: Any) -> Awaitable[R]:
+    def relay[R](self, fop: Callable[..., Awaitable[R]], *args: Any, **kwargs: Any) -> Awaitable[R]:
         if self.state is not State.UP:
             raise fail(errno.ENOTCONN, self.name)
         if FOPS[fop.__name__] is FopKind.LOCK:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import attrs
 
@@ -31,8 +31,6 @@ from volgraph.graph.xdata import PATH_KEY
 from volgraph.translators.common.parking import PARKING_GFID
 
 from .files import Files
-
-R = TypeVar("R")
 
 DEPTH_MAX = 2048
 """More ancestors than this mean a cycle of outdated entries."""
@@ -158,7 +156,9 @@ class PathTracker(Translator):
             if entry.iatt is not None:
                 self._record(entry.iatt.gfid, fd.gfid, entry.name)
 
-    def _opening(self, open: Callable[..., Awaitable[R]], /, call: Call, loc: Loc, flags: int, fd: Fd) -> Awaitable[R]:
+    def _opening[R](
+        self, open: Callable[..., Awaitable[R]], /, call: Call, loc: Loc, flags: int, fd: Fd
+    ) -> Awaitable[R]:
         return _observed(open(call, loc, flags, fd), lambda _, fd: self._pin(fd, loc.gfid), fd)
 
     def _creating(
@@ -173,7 +173,7 @@ class PathTracker(Translator):
             self._entries.pin(gfid)
 
 
-def _observed(answer: Awaitable[R], observe: Callable[[R, Any], None], argument: object) -> Awaitable[R]:
+def _observed[R](answer: Awaitable[R], observe: Callable[[R, Any], None], argument: object) -> Awaitable[R]:
     """Call `observe(reply, argument)` when a fop succeeds. A synchronous reply stays synchronous."""
     if isinstance(answer, ReadyReply):
         observe(answer.value, argument)
@@ -181,7 +181,7 @@ def _observed(answer: Awaitable[R], observe: Callable[[R, Any], None], argument:
     return _observed_later(answer, observe, argument)
 
 
-async def _observed_later(answer: Awaitable[R], observe: Callable[[R, Any], None], argument: object) -> R:
+async def _observed_later[R](answer: Awaitable[R], observe: Callable[[R, Any], None], argument: object) -> R:
     reply = await answer
     observe(reply, argument)
     return reply

@@ -17,7 +17,7 @@ import unicodedata
 from collections.abc import Callable, Iterator
 from functools import partial
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 import attrs
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
     from cryptography.hazmat.primitives.ciphers.modes import ECB
 
-Random: TypeAlias = Callable[[int], bytes]
+type Random = Callable[[int], bytes]
 """A source of random bytes. Only test vectors replace `os.urandom`: a seeded source would repeat nonces."""
 
 MAGIC = b"vgc\x01"

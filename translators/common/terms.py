@@ -14,7 +14,7 @@ import errno
 import struct
 from collections.abc import Callable, Mapping
 from functools import lru_cache
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from attrs import define, field
 
@@ -118,7 +118,7 @@ class Stored(NamedTuple):
 
 _UNSTAMPED = Stored()
 
-Inspect: TypeAlias = Callable[[Gfid], tuple[Iatt, Stored | None]]
+type Inspect = Callable[[Gfid], tuple[Iatt, Stored | None]]
 """Reads the attributes and the state of a brick's copy."""
 
 # --- conditions on directories ----------------------------------------------------------------------------------------
@@ -134,7 +134,7 @@ class Term(NamedTuple):
         return cls(record.term, record.holders)
 
 
-Condition: TypeAlias = Term | None
+type Condition = Term | None
 """The term that a directory must have, clean or dirty. With None it must be clean, in any term."""
 
 _CONDITION = struct.Struct(">16sqH")  # gfid, term or -1, holders

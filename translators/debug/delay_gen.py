@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate
 
 import attrs
 
@@ -11,9 +11,6 @@ from volgraph.graph import Features, Translator, option
 from volgraph.graph.options import Converted, integer, path, percent
 
 from .fop_choice import UNLESS_A_FOP_HAS_NO_RATE, fop_rates, is_triggered, rates
-
-R = TypeVar("R")
-P = ParamSpec("P")
 
 DURATION_MAX = 3_600_000_000
 """One hour, in microseconds. A longer delay would be an outage."""
@@ -54,7 +51,7 @@ class DelayGen(Translator):
     def features(self, inherited: Features) -> Features:
         return inherited.only("watches", "name_watches")
 
-    def relay(
+    def relay[**P, R](
         self, fop: Callable[Concatenate[Any, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
     ) -> Awaitable[R]:
         rate = self._rates.get(fop.__name__)
@@ -63,6 +60,6 @@ class DelayGen(Translator):
             return child_fop(*args, **kwargs)
         return self._late(child_fop, *args, **kwargs)
 
-    async def _late(self, child_fop: Callable[P, Awaitable[R]], *args: P.args, **kwargs: P.kwargs) -> R:
+    async def _late[**P, R](self, child_fop: Callable[P, Awaitable[R]], *args: P.args, **kwargs: P.kwargs) -> R:
         await self.seams.clock.sleep(self.delay_duration / 1e6)
         return await child_fop(*args, **kwargs)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate
 
 import attrs
 
@@ -11,9 +11,6 @@ from volgraph.graph import Features, Translator, fail, host, option
 from volgraph.graph.options import Converted, OptionType, boolean, nearest, path, percent
 
 from .fop_choice import UNLESS_A_FOP_HAS_NO_RATE, fop_rates, is_triggered, rates, unknown
-
-R = TypeVar("R")
-P = ParamSpec("P")
 
 SHORT_WRITE = "short-write"
 SHORT_WRITE_IN_GLUSTERFS = "GF_ERROR_SHORT_WRITE"
@@ -92,7 +89,7 @@ class ErrorGen(Translator):
     def features(self, inherited: Features) -> Features:
         return inherited.only("watches", "name_watches")
 
-    def relay(
+    def relay[**P, R](
         self, fop: Callable[Concatenate[Any, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
     ) -> Awaitable[R]:
         name = fop.__name__

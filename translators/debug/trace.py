@@ -6,7 +6,7 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from enum import Enum
-from typing import Any, ClassVar, Concatenate, ParamSpec, TypeVar
+from typing import Any, ClassVar, Concatenate
 
 import attrs
 
@@ -16,9 +16,6 @@ from volgraph.graph.options import integer, one_of
 from volgraph.graph.types import Call, Fd, Gfid, Loc
 
 from .fop_choice import fop_list
-
-R = TypeVar("R")
-P = ParamSpec("P")
 
 log = get_logger("trace")
 
@@ -76,7 +73,7 @@ class Trace(Translator):
     def features(self, inherited: Features) -> Features:
         return inherited.only("watches", "name_watches")
 
-    def relay(
+    def relay[**P, R](
         self, fop: Callable[Concatenate[Any, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
     ) -> Awaitable[R]:
         """Forward and log a fop without changing its timing.
@@ -102,7 +99,7 @@ class Trace(Translator):
         passed_on: Awaitable[R] = answer
         return passed_on
 
-    async def _watched(self, answer: Awaitable[R], what: str, began: int) -> R:
+    async def _watched[R](self, answer: Awaitable[R], what: str, began: int) -> R:
         try:
             reply = await answer
         except OSError as error:

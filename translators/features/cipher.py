@@ -9,7 +9,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import lru_cache, partial
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 import anyio
 import attrs
@@ -55,8 +55,7 @@ from volgraph.translators.common.encryption import FileKey, Key, Secret
 
 log = get_logger("cipher")
 
-R = TypeVar("R")
-Fop = Callable[..., Awaitable[Any]]
+type Fop = Callable[..., Awaitable[Any]]
 
 RECORD_NAME = b".volgraph-cipher"
 RECORD_PATH = "/" + RECORD_NAME.decode()
@@ -283,7 +282,7 @@ class Cipher(BlockTransform, Diagnosable, Healable, HoldsSecrets, Placed):
             return self._with_saved_key(partial(fop, *args, **kwargs))
         return fop(*args, **kwargs)
 
-    async def _with_saved_key(self, fop: Callable[[], Awaitable[R]]) -> R:
+    async def _with_saved_key[R](self, fop: Callable[[], Awaitable[R]]) -> R:
         try:
             await self.tasks.start(self._store.save())
         except OSError as error:
@@ -293,7 +292,7 @@ class Cipher(BlockTransform, Diagnosable, Healable, HoldsSecrets, Placed):
             raise fail(errno.ENOTCONN, f"{self.name}: {error.strerror}") from None
         return await fop()
 
-    async def relay(self, fop: Callable[..., Awaitable[R]], call: Call, *args: Any, **kwargs: Any) -> R:  # type: ignore[override]
+    async def relay[R](self, fop: Callable[..., Awaitable[R]], call: Call, *args: Any, **kwargs: Any) -> R:  # type: ignore[override]
         reply: Any = await super().relay(fop, call, *args, **kwargs)
         if reply.xdata and RECORD_XATTR in reply.xdata:
             reply.xdata = _without_record(reply.xdata)
@@ -434,6 +433,6 @@ class _KeyStore:
     def _files(self) -> Files:
         return Files(self.node.child, Call())
 
-    async def _run(self, function: Callable[..., R], *args: object) -> R:
+    async def _run[R](self, function: Callable[..., R], *args: object) -> R:
         """Call a method of the secret, on a thread if it runs scrypt."""
         return await self.node.seams.blocking.run(function, *args) if self.secret.is_passphrase else function(*args)

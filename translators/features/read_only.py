@@ -5,16 +5,13 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Awaitable, Callable
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate
 
 import attrs
 
 from volgraph.graph import FOPS, Acknowledged, Call, Fd, FopKind, Loc, Translator, fail, host, option
 from volgraph.graph.features import Features
 from volgraph.graph.options import boolean
-
-R = TypeVar("R")
-P = ParamSpec("P")
 
 CHANGING_FOPS = frozenset(
     name for name, kind in FOPS.items() if kind in (FopKind.DATA, FopKind.METADATA, FopKind.ENTRY) and name != "fsync"
@@ -42,7 +39,7 @@ class ReadOnly(Translator):
 
     read_only: bool = option(boolean, default=True, help="off: allow every fop, as stock volfiles do")
 
-    def relay(
+    def relay[**P, R](
         self, fop: Callable[Concatenate[Any, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
     ) -> Awaitable[R]:
         if self.read_only and fop.__name__ in CHANGING_FOPS:

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 log = get_logger()
 
-Patterns = str | Sequence[str]
+type Patterns = str | Sequence[str]
 
 PRIVILEGED_PORTS = 1024
 UNIX_PEER = "unix"

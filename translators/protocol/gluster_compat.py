@@ -11,7 +11,7 @@ from __future__ import annotations
 import errno
 import struct
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import attrs
 from attrs import define, field, frozen
@@ -42,7 +42,7 @@ from ..common.missed_changes import (
 )
 from .wire.xdr import from_text, text
 
-Special = Callable[[Translator, Call, Sequence[Any]], Awaitable[Any] | None]
+type Special = Callable[[Translator, Call, Sequence[Any]], Awaitable[Any] | None]
 
 INTERNAL = "glusterfs-internal-fop"
 AFR = "trusted.afr."
@@ -130,7 +130,6 @@ HEALER_FOPS: dict[str, Special] = {
 # becomes `trusted.afr.above.dirty` in the volume. A name that an intermediate server has already renamed gets another
 # `above.`, so distinct names never collide.
 
-V = TypeVar("V")
 
 ABOVE = "above."
 LEVELS_MAX = 16
@@ -184,7 +183,7 @@ class NestedKeyMap:
             elif isinstance(value, str):
                 args[at] = _raised(value, "", self.domains) if locks else _raised(value, AFR, self.keys)
 
-    def _below(self, values: Mapping[str, V]) -> dict[str, V]:
+    def _below[V](self, values: Mapping[str, V]) -> dict[str, V]:
         return {_raised(name, AFR, self.keys): value for name, value in values.items()}
 
     # --- to the client -----------------------------------------------------------------------------------------------
@@ -200,7 +199,7 @@ class NestedKeyMap:
                 if entry.xdata:
                     entry.xdata = self._above(entry.xdata)
 
-    def _above(self, values: Mapping[str, V]) -> dict[str, V]:
+    def _above[V](self, values: Mapping[str, V]) -> dict[str, V]:
         found = {_lowered(name, AFR, self.keys): value for name, value in values.items()}
         if self.copies:
             for key in (MISSED_KEY, PRE_IMAGE_KEY):

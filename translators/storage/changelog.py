@@ -18,7 +18,6 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from functools import lru_cache, partial
 from operator import add, and_, or_
-from typing import TypeAlias
 
 import attrs
 
@@ -123,7 +122,7 @@ BELOW_ZERO = frozenset(("trusted.glusterfs.dht.mds",))
 A client of a distributed volume decrements this one while it changes a directory's xattrs.
 """
 
-Joiner: TypeAlias = Callable[[bytes | None, bytes], bytes]
+type Joiner = Callable[[bytes | None, bytes], bytes]
 """Takes the stored value (None if there is none) and the one that was sent. Returns the new value."""
 
 

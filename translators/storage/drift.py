@@ -13,7 +13,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Generic, NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from volgraph.graph import Call, Gfid
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
@@ -35,10 +35,6 @@ class FileState(Protocol):
 
     @property
     def st_mtime_ns(self) -> int: ...
-
-
-F = TypeVar("F")
-S = TypeVar("S", bound=FileState)
 
 
 class Stamp(NamedTuple):
@@ -95,7 +91,7 @@ class MirrorClients:
         return len(self._connected) + len(self._disconnected)
 
 
-class Stamps(ABC, Generic[F, S]):
+class Stamps[F, S: FileState](ABC):
     """The stamps of one brick. A subclass provides the table.
 
     `F` refers to a file and `S` is its state at one moment. `open_files` are the files whose stamps may stay open; the

@@ -29,7 +29,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Sequence
 from enum import IntFlag
 from itertools import chain
-from typing import Any, TypeVar
+from typing import Any
 
 import attrs
 from attrs import define
@@ -337,20 +337,18 @@ WAITING_MAX = 16384
 CLIENT_MAX = 16384
 """The maximum number of locks and requests per client, so that one client cannot exhaust the table."""
 
-OnContention = Callable[[Gfid, str, bytes | None, str], None]
+type OnContention = Callable[[Gfid, str, bytes | None, str], None]
 """Called with (gfid, domain, name, holding client) when another client wants a lock.
 
 `name` is None for an inodelk, and b"" for an entrylk on the whole directory.
 """
 
-OnMove = Callable[[Gfid, str, str], None]
+type OnMove = Callable[[Gfid, str, str], None]
 """Called with (gfid, domain, waiting client) when a lock has changed hands."""
 
 GET, SET, WAIT = LockCommand
 READ, WRITE, UNLOCK = LockType
 ENTRY_LOCK, ENTRY_UNLOCK, ENTRY_TRY = EntryLockCommand
-
-R = TypeVar("R")
 
 
 class LockTable:
@@ -709,7 +707,7 @@ class LockTable:
         if held >= self._locks_max or of_client >= self._client_max:
             raise fail(errno.ENOLCK, f"{held} locks are held, {of_client} by this client")
 
-    def _wait(self, queue: Queue, lock: Lock, answer: ReplyFuture[R], reply: R) -> None:
+    def _wait[R](self, queue: Queue, lock: Lock, answer: ReplyFuture[R], reply: R) -> None:
         if len(self._waiting) >= self._waiting_max or self._tally.by_client.get(lock.client, 0) >= self._client_max:
             raise fail(errno.ENOLCK, f"{len(self._waiting)} lock requests are waiting")
         lock.answer, lock.reply = answer, reply

@@ -13,7 +13,7 @@ from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Collection, Iterable, Mapping
 from itertools import islice
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import attrs
 
@@ -44,7 +44,7 @@ from . import permissions
 from .base import check_name
 from .changelog import XATTROP, counts, index_of, marked
 
-Parts: TypeAlias = Mapping[str, PreImage]
+type Parts = Mapping[str, PreImage]
 """The pre-images of one name, by replica tag."""
 
 NO_SPACE = frozenset(

@@ -55,7 +55,7 @@ class AclEntry(NamedTuple):
     id: int = NOBODY
 
 
-Acl = Sequence[AclEntry]
+type Acl = Sequence[AclEntry]
 
 
 def parse(value: bytes) -> list[AclEntry]:

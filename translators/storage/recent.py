@@ -17,7 +17,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
-from typing import TypeAlias
 
 from volgraph.graph import ROOT_GFID, Gfid
 from volgraph.graph.status import Code, Impact, Problem, Remedy
@@ -30,7 +29,7 @@ WORDS, WHOLE_WORD = 1 << 16, (1 << 64) - 1
 BITS_MAX = 4
 """One more marks the whole word, which bounds the syncs of a pass over old files."""
 
-Marks: TypeAlias = dict[int, int]
+type Marks = dict[int, int]
 """The marked bits of each word that has any. Where None is allowed, it marks everything."""
 
 
@@ -72,7 +71,7 @@ class RecentChanges:
         """Whether to save syncs by marking whole words. The few files of a simulation would always be marked."""
         self._stored: Marks | None = None
         """The marks that are durable."""
-        self._used = Marks()
+        self._used: Marks = {}
         """The marks that were needed since the last checkpoint began."""
         self._lost: Marks | None = None
         """While the brick is suspect: the marks that it has started with."""
@@ -138,12 +137,12 @@ class RecentChanges:
         if not self.is_kept or self._has_given_up:
             return None
         with self._changing:
-            used, self._used = self._used, Marks()
+            used, self._used = self._used, {}
             stored = None if self._stored is None else self._stored.copy()
-        unverified = self.lost if is_suspect else Marks()
+        unverified = self.lost if is_suspect else {}
         if unverified is None:
             return None
-        kept = _union(unverified, Marks() if is_last else used)
+        kept = _union(unverified, {} if is_last else used)
         for word, bit in map(_place, dirty):  # an eager lock writes again without an xattrop
             kept[word] = kept.get(word, 0) | bit
         can_unmark = stored is None or any(bits & ~kept.get(word, 0) for word, bits in stored.items())
@@ -172,7 +171,7 @@ class RecentChanges:
 
     def restart(self, is_suspect: bool) -> None:
         """Rule 55: begin a run with the stored marks. On a suspect brick, they are those of the unverified copies."""
-        self._used, self._planned, self._has_given_up = Marks(), None, False
+        self._used, self._planned, self._has_given_up = {}, None, False
         self._lost = self._stored.copy() if is_suspect and self._stored is not None else None
 
     def trust(self) -> None:

@@ -8,7 +8,6 @@ import posixpath
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
-from typing import TypeAlias
 
 import anyio
 import anyio.lowlevel
@@ -63,7 +62,7 @@ ROUNDS_MAX = 100
 PASSES_MAX = 3
 """The limit on passes over the servers of a tree. A pass is repeated only if the last one healed something."""
 
-Scope: TypeAlias = Mapping[Gfid, bytes] | None
+type Scope = Mapping[Gfid, bytes] | None
 """See `HealRequest.scope`."""
 
 

@@ -6,7 +6,6 @@ import errno
 import os
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial
-from typing import TypeVar
 
 from volgraph.graph import Graph, Translator, children_first, host
 from volgraph.graph.admin import (
@@ -33,7 +32,6 @@ from .health import on_server
 
 log = get_logger()
 
-R = TypeVar("R")
 
 REPEAT = Remedy("check the other disks with volgraph status, and repeat this command")
 
@@ -65,7 +63,7 @@ def _unknown(name: str, known: Collection[str]) -> OSError:
     return refusal(errno.EINVAL, f"no mirror or pool of this volume has a member '{name}'", *hints)
 
 
-async def _guard(check: Callable[[], Awaitable[R]], outcome: str, *remedies: Remedy) -> R:
+async def _guard[R](check: Callable[[], Awaitable[R]], outcome: str, *remedies: Remedy) -> R:
     """Run a cluster's check before a change of its members. Refuse the change if the check fails twice.
 
     `outcome` begins the message. The cluster's own refusal is raised as it is.

@@ -10,7 +10,7 @@ import stat as mode_bits
 import sys
 from collections.abc import Awaitable, Callable
 from time import localtime, strftime
-from typing import Any, TypeAlias
+from typing import Any
 
 from volgraph.graph import ROOT_GFID, host
 from volgraph.graph.status import Remedy
@@ -43,7 +43,7 @@ from .common import (
     warn_if_new,
 )
 
-Work: TypeAlias = Callable[[argparse.Namespace, Volume, VolumePath], Awaitable[None]]
+type Work = Callable[[argparse.Namespace, Volume, VolumePath], Awaitable[None]]
 
 
 def register(commands: Any) -> None:

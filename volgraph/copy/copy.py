@@ -35,11 +35,11 @@ from .trees import CLEAN_UP_SECONDS, NO_TARGET, Identity, Reader, Tree, Writer, 
 
 log = get_logger()
 
-Choose = Callable[[str], bool]
+type Choose = Callable[[str], bool]
 """Receives a source path, and returns whether to copy it."""
-Progress = Callable[[str, int], None]
+type Progress = Callable[[str, int], None]
 """Receives a path and the number of bytes copied since the last call."""
-OnError = Callable[[OSError], object]
+type OnError = Callable[[OSError], object]
 """Receives the error of an entry that failed. The copy then continues."""
 
 ONTO_ITSELF = "Cannot be copied onto or into itself"

@@ -116,14 +116,14 @@ def no_space_error(name: str, lacking: float) -> OSError:
 
 # --- the interface ----------------------------------------------------------------------------------------------------
 
-Identity = tuple[int, int]
+type Identity = tuple[int, int]
 """The st_dev and st_ino of an object. st_dev is 0 in a volume, so a volume's object never matches a local one."""
 
 
 CLEAN_UP_SECONDS = 5.0
 """How long a cancelled copy may take to remove an incomplete file and to finish its directories."""
 
-Begun = Callable[[Identity | None], None]
+type Begun = Callable[[Identity | None], None]
 """Called with the identity of a file that the copy created, or with None if the file already existed."""
 
 

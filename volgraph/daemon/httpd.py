@@ -12,7 +12,6 @@ import errno
 import ipaddress
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from http import HTTPStatus
-from typing import TypeAlias
 from urllib.parse import urlsplit
 
 from attrs import frozen
@@ -53,7 +52,7 @@ class Page:
     content: bytes
 
 
-Pages: TypeAlias = Mapping[str, Callable[[], Awaitable[Page]]]
+type Pages = Mapping[str, Callable[[], Awaitable[Page]]]
 """Maps each path to the function that builds its page."""
 
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from itertools import accumulate
-from typing import TypeAlias
 
 import attrs
 
@@ -74,7 +73,7 @@ FOP_METRICS: dict[str, tuple[str, str, Callable[[FopStats], int | None]]] = {
 }
 """The type, help text and getter of each metric by node and fop, apart from the histogram."""
 
-Sample: TypeAlias = tuple[str, float | None]
+type Sample = tuple[str, float | None]
 """What follows the metric's name, such as its labels, and the value. A sample without a value is omitted."""
 
 

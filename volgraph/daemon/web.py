@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from functools import partial
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any, Generic, Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol
 
 import anyio
 import attrs
@@ -45,7 +45,6 @@ __all__ = [
 
 # --- a cache for an expensive result that many callers poll -----------------------------------------------------------
 
-R = TypeVar("R")
 
 FRESH_SECONDS = 5.0
 SHARE = 10
@@ -55,7 +54,7 @@ OVERDUE_SECONDS = 30.0
 
 
 @define(eq=False)
-class CachedResult(Generic[R]):
+class CachedResult[R]:
     """A cached result of `work`. Await a call to get it.
 
     If the result is stale, a refresh starts and the caller waits for it. After `PATIENCE_SECONDS` the caller gets the
@@ -104,7 +103,7 @@ class CachedResult(Generic[R]):
 
 # --- the status page --------------------------------------------------------------------------------------------------
 
-Measurements: TypeAlias = tuple[dict[str, Backlog], dict[str, Probe]]
+type Measurements = tuple[dict[str, Backlog], dict[str, Probe]]
 """The heal backlog and the probe results, by node name."""
 
 STATIC_DIR = Path(__file__).parent / "browser"

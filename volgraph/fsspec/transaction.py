@@ -21,7 +21,7 @@ from functools import partial
 from pathlib import PurePosixPath
 from stat import S_ISDIR
 from types import FrameType, TracebackType
-from typing import Any, TypeAlias
+from typing import Any
 
 from fsspec.transaction import Transaction
 
@@ -196,7 +196,7 @@ def _is_below(path: str, top: str) -> bool:
 # --- rollback ---------------------------------------------------------------------------------------------------------
 # Whatever cannot be undone is reported with a recovery command and retried later.
 
-Change: TypeAlias = PendingWrite | Removed
+type Change = PendingWrite | Removed
 
 log = get_logger()
 

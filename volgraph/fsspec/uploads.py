@@ -10,7 +10,6 @@ import errno
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from stat import S_ISGID, S_ISUID, S_ISVTX
-from typing import TypeAlias
 
 from volgraph.graph import Iatt, Loc, NewAttributes, Translator, fail
 from volgraph.graph.errors import ABSENT, is_outcome_unknown
@@ -27,7 +26,7 @@ from ..volume import Volume
 
 log = get_logger()
 
-Fill: TypeAlias = Callable[[File | Upload], Awaitable[object]]
+type Fill = Callable[[File | Upload], Awaitable[object]]
 """Writes the whole value to an empty file. It may be called again, for another file."""
 
 LABEL_KEY = "security.selinux"

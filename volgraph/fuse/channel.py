@@ -15,7 +15,7 @@ import select
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from sys import getrefcount
-from typing import Any, TypeAlias
+from typing import Any
 
 from attrs import define, field
 
@@ -75,7 +75,7 @@ class BusyPoller:
 
 # --- the handler table ------------------------------------------------------------------------------------------------
 
-RequestHandler: TypeAlias = Callable[[Caller, Node, Any], Awaitable[Buffer | int]]
+type RequestHandler = Callable[[Caller, Node, Any], Awaitable[Buffer | int]]
 """A handler. It returns the reply body, or an errno that every new file encounters, because raising is slower."""
 RENAMING = (Request.RENAME, Request.RENAME2)
 REVOKING = (Request.UNLINK, Request.RMDIR, *RENAMING, Request.SETATTR, Request.SETXATTR, Request.REMOVEXATTR)

@@ -22,7 +22,7 @@ from .session import Session
 
 MISSING = (*ABSENT, errno.ENOTDIR)
 
-Chain = list[tuple[bytes, Iatt]]
+type Chain = list[tuple[bytes, Iatt]]
 """The name and attributes of each component of a path, starting below the root."""
 
 
@@ -62,7 +62,8 @@ async def _chain(session: Session, root: Caller, node: Node) -> Chain:
         return []
     async with aclosing(_candidates(session, root, node)) as paths:
         async for path in paths:
-            chain, gfid = Chain(), ROOT_GFID
+            chain: Chain = []
+            gfid = ROOT_GFID
             try:
                 for name in filter(None, path.split(b"/")):
                     iatt = await session.lookup(root, Loc(parent=gfid, name=name))
@@ -77,7 +78,7 @@ async def _chain(session: Session, root: Caller, node: Node) -> Chain:
     raise fail(errno.ESTALE, f"node {node.number}")
 
 
-async def _candidates(session: Session, root: Caller, node: Node) -> AsyncGenerator[bytes, None]:
+async def _candidates(session: Session, root: Caller, node: Node) -> AsyncGenerator[bytes]:
     """Yield the paths that may lead to an object: those that the kernel has seen, then those that the bricks report.
 
     Bricks know the paths of directories, so a directory is found again after another client has renamed it.

@@ -7,7 +7,7 @@ import marshal
 import os
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from attrs import define
 
@@ -24,7 +24,7 @@ from volgraph.graph import (
 
 from . import abi
 
-Place: TypeAlias = tuple[int, bytes]
+type Place = tuple[int, bytes]
 """A directory entry: the parent's node ID and the name."""
 
 DEPTH_MAX = 1000

@@ -12,7 +12,6 @@ import os
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from enum import Enum, auto
-from typing import ParamSpec, TypeAlias, TypeVar
 
 from attrs import define, field
 
@@ -24,8 +23,6 @@ from .inodes import Node, Nodes, OpenFile
 
 log = get_logger("mount")
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
 # --- cached results ---------------------------------------------------------------------------------------------------
 
@@ -41,9 +38,9 @@ class Query(Enum):
     """Those of a directory, with the time of their request."""
 
 
-Subject: TypeAlias = Query | bytes
+type Subject = Query | bytes
 """What is cached about an object. A name stands for its absence from that directory."""
-Identity: TypeAlias = tuple[int, int, tuple[int, ...]]
+type Identity = tuple[int, int, tuple[int, ...]]
 
 
 def identity_of(call: Call) -> Identity:
@@ -208,7 +205,7 @@ class DeferredOpens:
         self._pending.discard(number)
         return self._handles.pop(number).file
 
-    def revoking(self, handler: Callable[P, Awaitable[R]]) -> Callable[P, Awaitable[R]]:
+    def revoking[**P, R](self, handler: Callable[P, Awaitable[R]]) -> Callable[P, Awaitable[R]]:
         """Wrap a handler that may remove an object or the access to it, so that all handles are open when it runs."""
 
         async def handle(*args: P.args, **kwargs: P.kwargs) -> R:

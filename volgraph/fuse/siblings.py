@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from itertools import islice
-from typing import TypeAlias
 
 from attrs import define, field
 
@@ -29,7 +28,7 @@ SCAN_SECONDS = 1.0
 PREFETCHED_MAX = 4096
 SCANS_MAX = 256
 
-Scan: TypeAlias = tuple[int, int, Identity]
+type Scan = tuple[int, int, Identity]
 """The directory's node ID, and the ID and credentials of the thread."""
 
 

@@ -7,7 +7,6 @@ import gc
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import ExitStack
 from functools import partial
-from typing import ParamSpec, TypeVar
 
 from volgraph.graph import host
 from volgraph.graph.logs import get_logger, ignoring
@@ -17,9 +16,6 @@ from ..vfs.front import Front
 from ..vfs.portal import OtherLoop
 from ..volume import Volume
 from .file import FileSync, finalize_in_order, layers_above
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 log = get_logger()
 
@@ -45,15 +41,15 @@ class Connection:
         """Whether this process was forked from the one that connected."""
         return host.process_key() != self.portal.process
 
-    def _wait(self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    def _wait[**P, R](self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Make a call that sees what the dropped files held."""
         return self._wait_after((*self.earlier_portals, self.portal), function, *args, **kwargs)
 
-    def _report(self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    def _report[**P, R](self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Make a call that must work in an outage, when a dropped file may be waiting for the quorum."""
         return self._wait_after((), function, *args, **kwargs)
 
-    def _wait_after(
+    def _wait_after[**P, R](
         self, portals: Iterable[OtherLoop], function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
     ) -> R:
         try:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from typing import AnyStr, Generic, Self
+from typing import AnyStr, Self
 
 from ..vfs.watch import Changes
 from .connection import Connection
 
 
-class ChangesSync(Generic[AnyStr]):
+class ChangesSync[AnyStr: (str, bytes)]:
     """The changes that `VolumeSync.watch` reports: `for paths in changes`. Any thread may iterate."""
 
     def __init__(self, changes: Changes[AnyStr], volume: Connection) -> None:

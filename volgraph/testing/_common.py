@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from importlib import import_module
 from traceback import extract_tb, format_exception, walk_tb
 from types import FrameType
-from typing import Protocol, TypeAlias, TypeVar
+from typing import Protocol
 
 from volgraph.graph import Graph, Translator, host
 from volgraph.graph.link import check
@@ -150,10 +150,7 @@ def quiet() -> Iterator[None]:
         logging.getLogger("volgraph").removeHandler(nothing)
 
 
-Piece = TypeVar("Piece")
-
-
-def shrink(pieces: list[Piece], still_fails: Callable[[list[Piece]], bool]) -> None:
+def shrink[Piece](pieces: list[Piece], still_fails: Callable[[list[Piece]], bool]) -> None:
     """Remove as many pieces as possible while `still_fails` reports that the remainder fails."""
     length = len(pieces)
     while length:
@@ -190,14 +187,13 @@ def refusal_hints(codes: Sequence[int | None]) -> list[str]:
 
 # --- building the stack under test ------------------------------------------------------------------------------------
 
-Factory: TypeAlias = Callable[[Translator], Translator]
+type Factory = Callable[[Translator], Translator]
 """Builds the translator under test over a child."""
-Brick: TypeAlias = Callable[[], Translator]
+type Brick = Callable[[], Translator]
 """Returns a new, empty brick."""
-Below = TypeVar("Below")
 
 
-def made_by(factory: Callable[[Below], Translator], below: Below) -> Translator:
+def made_by[Below](factory: Callable[[Below], Translator], below: Below) -> Translator:
     """Return `factory(below)`, or raise `TypeError` if that is not a translator.
 
     Without this check, the eventual failure would not point to the factory.

@@ -161,7 +161,7 @@ class Item(NamedTuple):
     data: bytes | None = None
 
 
-Tree = dict[str, Item]
+type Tree = dict[str, Item]
 
 
 def apply(tree: Tree, data: bytes, verb: str, path: str, *args: str) -> bool:

@@ -20,7 +20,7 @@ from contextlib import contextmanager, suppress
 from functools import partial, wraps
 from inspect import iscoroutinefunction, signature, unwrap
 from itertools import permutations
-from typing import Any, ClassVar, Concatenate, NoReturn, ParamSpec, TypeVar
+from typing import Any, ClassVar, Concatenate, NoReturn
 
 import anyio
 import attrs
@@ -43,9 +43,6 @@ from .runtime.loop import SimLoop
 from .runtime.network import simulated
 from .runtime.transcript import no_threads
 from .sweeps.injection import OK, REPLY_LOST, Fate, FaultInjector, Moment, failing
-
-R = TypeVar("R")
-P = ParamSpec("P")
 
 STEP_SECONDS = 0.1
 """The virtual time that passes after each step."""
@@ -118,11 +115,11 @@ class Brick:
             (self._link.come_up if online else self._link.go_down)()
 
 
-def _short_page(readdir: Callable[..., R], call: Call, fd: Fd, size: int, offset: int) -> R:
+def _short_page[R](readdir: Callable[..., R], call: Call, fd: Fd, size: int, offset: int) -> R:
     return readdir(call, fd, min(size, PAGE_BYTES), offset)
 
 
-def step(**strategies: Any) -> Callable[[Callable[Concatenate[Any, P], Awaitable[None]]], Callable[..., None]]:
+def step[**P](**strategies: Any) -> Callable[[Callable[Concatenate[Any, P], Awaitable[None]]], Callable[..., None]]:
     """Like Hypothesis's `rule`, for an async method. The step is recorded, and runs on virtual time."""
 
     def declare(method: Callable[Concatenate[Any, P], Awaitable[None]]) -> Callable[..., None]:
@@ -219,7 +216,7 @@ class StackMachine(RuleBasedStateMachine):
             self._close()
             raise
 
-    def run(self, work: Awaitable[R]) -> R:
+    def run[R](self, work: Awaitable[R]) -> R:
         """Await something on virtual time, and return its result: `self.run(self.volume.listdir("/"))`."""
 
         async def bounded() -> R:
@@ -729,7 +726,7 @@ def _outages_in_turn(bricks: Sequence[str]) -> Iterator[str]:
             yield f"write('/x', 300); {fault}({stale!r}); {change}; heal(); disconnect({other!r}); read()"
 
 
-Program = list[tuple[str, list[Any], dict[str, Any]]]
+type Program = list[tuple[str, list[Any], dict[str, Any]]]
 """The rule, the arguments and the keyword arguments of each step of a replay."""
 
 

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
 from threading import get_ident
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate
 from weakref import ref
 
 import anyio
@@ -35,8 +35,6 @@ from .front import Front
 
 log = get_logger()
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
 NO_XDATA: Xdata = {}
 ACTS_AS_NOBODY = "this client acts as nobody: set VOLGRAPH_UID and VOLGRAPH_GID, or pass uid= and gid= in Python"
@@ -176,24 +174,24 @@ class Caller:
         """Return a call with a new `gfid-req`, for a lookup that may find an object without a gfid."""
         return self.call.with_xdata({"gfid-req": self.graph.seams.new_gfid()})
 
-    async def wind(self, fop: Callable[P, Awaitable[R]], *args: P.args, **kwargs: P.kwargs) -> R:
+    async def wind[**P, R](self, fop: Callable[P, Awaitable[R]], *args: P.args, **kwargs: P.kwargs) -> R:
         """Call a fop of the top node and return its reply."""
         if self.yield_due():
             await self.yield_now()
         return await fop(*args, **kwargs)
 
-    def changing(self, fop: Callable[Concatenate[Any, P], Awaitable[R]]) -> Callable[P, Awaitable[R]]:
+    def changing[**P, R](self, fop: Callable[Concatenate[Any, P], Awaitable[R]]) -> Callable[P, Awaitable[R]]:
         """Return the function to call for a change by path: `changing(Translator.mkdir)`."""
         return self.guarded(self.front.changing(fop.__name__, current_attempt.get() or Attempt()))
 
-    def guarded(self, fop: Callable[P, Awaitable[R]]) -> Callable[P, Awaitable[R]]:
+    def guarded[**P, R](self, fop: Callable[P, Awaitable[R]]) -> Callable[P, Awaitable[R]]:
         """Make a change that a lock may guard run as a task that the unlock waits for.
 
         Translators finish a cancelled change in the background, so only its reply shows when it has ended.
         """
         return partial(self._run_guarded, fop) if self.locking or self._unfinished else fop
 
-    async def _run_guarded(self, fop: Callable[..., Awaitable[R]], /, *args: Any, **kwargs: Any) -> R:
+    async def _run_guarded[R](self, fop: Callable[..., Awaitable[R]], /, *args: Any, **kwargs: Any) -> R:
         _, gfids = scope_of(args)
         await self.wait_for_unfinished(gfids)
         with self.front.scope():
@@ -253,7 +251,7 @@ class Caller:
         # force a yield: only `yield_now` checks `_ended`, which keeps the fast path free
         self._fops = FOPS_BEFORE_YIELD
 
-    async def wind_open(self, fd: Fd, fop: Callable[P, Awaitable[R]], *args: P.args, **kwargs: P.kwargs) -> R:
+    async def wind_open[**P, R](self, fd: Fd, fop: Callable[P, Awaitable[R]], *args: P.args, **kwargs: P.kwargs) -> R:
         """Wind a fop that opens `fd`. If it fails, or the caller is cancelled, nothing stays open.
 
         A cancelled fop runs to completion before the fd is released. Otherwise a brick could open the file after the

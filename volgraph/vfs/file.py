@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
 from functools import lru_cache, partial
 from operator import index
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, NoReturn
 from weakref import ref
 
 import anyio
@@ -47,8 +47,6 @@ if TYPE_CHECKING:
 
 log = get_logger()
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
 IO_BYTES_MAX = 1 << 20
 """The largest read in one fop. On most volumes it is also the largest write; see `Features.max_write`."""
@@ -595,7 +593,7 @@ class File(Unpicklable):
             block.is_lost |= error.errno == host.EBADFD
         return at_path(self._caller.explained(error, is_unchanged), self._caller.named(self.name))
 
-    def _change(
+    def _change[**P, R](
         self, fop: Callable[Concatenate[Any, Call, P], Awaitable[R]], *args: P.args, **_: P.kwargs
     ) -> Awaitable[R]:
         """Like `_wind`, for a fop that changes the file."""
@@ -621,7 +619,9 @@ class File(Unpicklable):
         finally:
             self._read_ahead = None
 
-    async def _query(self, fop: Callable[Concatenate[Call, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs) -> R:
+    async def _query[**P, R](
+        self, fop: Callable[Concatenate[Call, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
+    ) -> R:
         """Like `_wind`, with this file's call, for a fop that only reads."""
         try:
             if self._caller.yield_due():
@@ -630,7 +630,7 @@ class File(Unpicklable):
         except OSError as error:
             raise self._named(error, is_unchanged=True)  # noqa: B904 (it is the same error)
 
-    async def _wind(self, fop: Callable[P, Awaitable[R]], *args: P.args, **kwargs: P.kwargs) -> R:
+    async def _wind[**P, R](self, fop: Callable[P, Awaitable[R]], *args: P.args, **kwargs: P.kwargs) -> R:
         """Like `Caller.wind`. Errors name the file."""
         try:
             return await self._caller.wind(fop, *args, **kwargs)

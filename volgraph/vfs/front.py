@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from functools import cache, partial, wraps
-from typing import Any, Self, TypeVar, cast
+from typing import Any, Self, cast
 from weakref import ref
 
 import anyio
@@ -51,7 +51,6 @@ from ..errors import TRIES_MAX, at_path
 
 log = get_logger("afr")
 
-Method = TypeVar("Method", bound=Callable[..., Coroutine[Any, Any, Any]])
 
 POLL_SECONDS = 0.5
 """How often an outage is checked besides at events. The end of a fence need not cause one."""
@@ -91,7 +90,7 @@ def override_verdict(error: OSError, is_unchanged: bool) -> None:
     vars(error)["_nothing_changed"] = is_unchanged
 
 
-def volume_call(method: Method, paths: int = 0) -> Method:
+def volume_call[Method: Callable[..., Coroutine[Any, Any, Any]]](method: Method, paths: int = 0) -> Method:
     """Decorate a method of a volume, so that its errors have a verdict for `nothing_changed`.
 
     Each of its changes must go through `Caller.changing`, or follow `forbid_repeat`. Only the outermost method gives
@@ -130,11 +129,11 @@ def volume_call(method: Method, paths: int = 0) -> Method:
     return cast(Method, run)
 
 
-def path_call(method: Method) -> Method:
+def path_call[Method: Callable[..., Coroutine[Any, Any, Any]]](method: Method) -> Method:
     return volume_call(method, paths=1)
 
 
-def two_path_call(method: Method) -> Method:
+def two_path_call[Method: Callable[..., Coroutine[Any, Any, Any]]](method: Method) -> Method:
     return volume_call(method, paths=2)
 
 

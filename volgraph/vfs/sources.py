@@ -6,7 +6,7 @@ import io
 from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Iterable, Iterator
 from contextlib import closing
 from inspect import isawaitable, iscoroutinefunction
-from typing import Any, Protocol, TypeAlias, TypeGuard, cast
+from typing import Any, Protocol, TypeGuard, cast
 
 from volgraph.graph import Buffer
 from volgraph.graph.runtime.seams import Blocking
@@ -22,8 +22,8 @@ class AsyncReadable(Protocol):
     def read(self, size: int, /) -> Awaitable[Buffer]: ...
 
 
-Source: TypeAlias = Buffer | Readable | Iterable[Buffer]
-AsyncSource: TypeAlias = Source | AsyncReadable | AsyncIterable[Buffer]
+type Source = Buffer | Readable | Iterable[Buffer]
+type AsyncSource = Source | AsyncReadable | AsyncIterable[Buffer]
 
 
 def is_buffer(data: Any) -> TypeGuard[Buffer]:
@@ -47,14 +47,14 @@ def pieces(data: Any) -> Iterator[Buffer]:
     raise TypeError(f"bytes, a binary file or an iterable of bytes is required, not {type(data).__name__}")
 
 
-def async_pieces(data: Any, blocking: Blocking) -> AsyncGenerator[Buffer, None]:
+def async_pieces(data: Any, blocking: Blocking) -> AsyncGenerator[Buffer]:
     """Like `pieces`, also for async files and iterables."""
     if hasattr(data, "read") and not is_buffer(data) and not isinstance(data, io.BytesIO | io.TextIOBase):
         return _read_file(data, blocking)
     return _iterate(data if isinstance(data, AsyncIterable) else pieces(data))
 
 
-async def _iterate(data: AsyncIterable[Buffer] | Iterable[Buffer]) -> AsyncGenerator[Buffer, None]:
+async def _iterate(data: AsyncIterable[Buffer] | Iterable[Buffer]) -> AsyncGenerator[Buffer]:
     if isinstance(data, AsyncIterable):
         async for piece in data:
             yield piece
@@ -63,7 +63,7 @@ async def _iterate(data: AsyncIterable[Buffer] | Iterable[Buffer]) -> AsyncGener
             yield piece
 
 
-async def _read_file(file: Any, blocking: Blocking) -> AsyncGenerator[Buffer, None]:
+async def _read_file(file: Any, blocking: Blocking) -> AsyncGenerator[Buffer]:
     """A blocking file gets a thread of its own: a silent pipe must not delay the event loop or the bricks."""
     with closing(blocking.alone(1)) as thread:
         while True:

@@ -15,7 +15,7 @@ import errno
 import posixpath
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator
 from contextlib import asynccontextmanager
-from typing import AnyStr, Generic, Self
+from typing import AnyStr, Self
 
 import anyio
 import anyio.lowlevel
@@ -360,7 +360,7 @@ class Watcher:
             self._failed.add(path)
 
 
-class Changes(Generic[AnyStr]):
+class Changes[AnyStr: (str, bytes)]:
     """The changes that `Volume.watch` reports: `async for paths in changes`. Iteration ends when the block is left."""
 
     def __init__(self, watcher: Watcher, caller: Caller, path: AnyStr) -> None:
@@ -402,7 +402,9 @@ class Changes(Generic[AnyStr]):
 
 
 @asynccontextmanager
-async def watching(caller: Caller, path: AnyStr, max_entries: int) -> AsyncIterator[Changes[AnyStr]]:
+async def watching[AnyStr: (str, bytes)](
+    caller: Caller, path: AnyStr, max_entries: int
+) -> AsyncIterator[Changes[AnyStr]]:
     """Implement `Volume.watch`. Leaving the block awaits nothing."""
     if max_entries < 1:
         raise ValueError(f"max_entries must be at least 1, not {max_entries}")

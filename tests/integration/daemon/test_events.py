@@ -31,8 +31,8 @@ from volgraph.translators import Afr, Posix, Unify
 from volgraph.translators.cluster.afr.default.heal import daemon
 from volgraph.translators.cluster.afr.mirror.heal import service
 
-Act = Callable[[ServedMirror, MirrorClient], Awaitable[None]]
-MessagesOf = Callable[[Act], list[str]]
+type Act = Callable[[ServedMirror, MirrorClient], Awaitable[None]]
+type MessagesOf = Callable[[Act], list[str]]
 
 
 @pytest.fixture

@@ -32,7 +32,7 @@ RECORDER = (
     "import os; print({k: v for k, v in os.environ.items() if k.startswith('VOLGRAPH_')}, file=open('events', 'a'))"
 )
 
-Start = Callable[..., "Keep"]
+type Start = Callable[..., "Keep"]
 
 
 class Keep:

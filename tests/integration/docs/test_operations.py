@@ -120,7 +120,7 @@ SCENARIOS = {
     "Stop using volgraph": Scenario(""),
 }
 
-Run = Callable[[str], tuple[int, str]]
+type Run = Callable[[str], tuple[int, str]]
 
 
 @pytest.fixture

@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.anyio, pytest.mark.parametrize("anyio_backend", ["asyn
 LINES_MAX = 120
 SILENCE_SECONDS = 60.0
 
-Files = dict[str, dict[int, int]]
+type Files = dict[str, dict[int, int]]
 """By name, the value in each block that was written."""
 
 

@@ -33,7 +33,7 @@ Only the server that a test freezes gets it. The unit tests of the client measur
 """
 NEVER = 1000.0
 """A timeout that no test can wait out."""
-Serve = Callable[[str], ServerProcess]
+type Serve = Callable[[str], ServerProcess]
 
 
 @pytest.fixture(scope="module")

@@ -16,7 +16,7 @@ from volgraph.testing.conformance.catalog import contracts
 from volgraph.testing.conformance.harness import Contract
 from volgraph.translators import Index, Locks, Memory, Posix, Trace
 
-RecordProperty = Callable[[str, object], None]
+type RecordProperty = Callable[[str, object], None]
 
 
 def brick(directory: Path, **options: Any) -> Posix:

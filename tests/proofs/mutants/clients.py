@@ -13,7 +13,7 @@ from __future__ import annotations
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from contextlib import asynccontextmanager
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate
 
 import attrs
 
@@ -22,9 +22,6 @@ from volgraph.testing.runtime.network import simulated
 from volgraph.testing.sweeps.injection import OK, Fate, FaultInjector, Moment
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.storage.memory import Memory
-
-R = TypeVar("R")
-P = ParamSpec("P")
 
 
 @attrs.define(eq=False)
@@ -49,7 +46,7 @@ class Connection(FaultInjector):
     def _decide(self, moment: Moment) -> Fate:
         return self.refuses.get(moment.fop, OK)
 
-    def relay(
+    def relay[**P, R](
         self, fop: Callable[Concatenate[Any, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
     ) -> Awaitable[R]:
         name = fop.__name__
@@ -60,7 +57,7 @@ class Connection(FaultInjector):
             return self._relay_delayed(fop, changed, kwargs)
         return super().relay(fop, *changed, **kwargs)
 
-    async def _relay_delayed(
+    async def _relay_delayed[R](
         self, fop: Callable[..., Awaitable[R]], args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> R:
         await self.seams.clock.sleep(self.before.get(fop.__name__, 0.0))

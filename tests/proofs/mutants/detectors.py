@@ -22,7 +22,7 @@ from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr.default import journal
 from volgraph.translators.cluster.afr.default.txn.transaction import Transaction
 
-Detector = Callable[[], str]
+type Detector = Callable[[], str]
 """Returns the violation, starting with the invariant's name, or "" if there is none."""
 SECONDS_MAX = 60.0
 """The limit on a scenario's virtual time, for the invariant bounded-time."""

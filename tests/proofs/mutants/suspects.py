@@ -91,7 +91,7 @@ def unify_drops_suspect_flag() -> AbstractContextManager[object]:
     return mock.patch.object(under_afr, "with_suspect_flag", unflagged)
 
 
-Wrap = Callable[[Sequence[Translator], Sequence[Translator]], Translator]
+type Wrap = Callable[[Sequence[Translator], Sequence[Translator]], Translator]
 """Builds the top mirror's first child from the pair and a spare brick."""
 
 

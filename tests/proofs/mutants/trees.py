@@ -25,7 +25,7 @@ from volgraph.translators.cluster.afr.mirror.replicas import SuspectReplicas
 from volgraph.translators.cluster.afr.mirror.scan import JoinedIndices
 from volgraph.translators.cluster.afr.strict import fops as strict_fops
 
-Plant = Callable[[], AbstractContextManager[object]]
+type Plant = Callable[[], AbstractContextManager[object]]
 
 
 def by_test(invariant: str, test: Callable[..., None], *args: Any) -> Detector:

@@ -10,11 +10,9 @@ import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from volgraph.graph.runtime.syscalls import Disk
-
-R = TypeVar("R")
 
 NOT_INTERCEPTED = frozenset(("mounts", "boot_id", "mounting_id", "file_id"))
 """Calls of a `Disk` that consist of other calls, or do not touch the disk."""
@@ -28,7 +26,7 @@ SHORT = 0
 class InterceptingDisk(Disk):
     """A disk that routes every system call through `intercept`."""
 
-    def intercept(self, name: str, call: Callable[..., R], args: tuple[Any, ...], kwargs: dict[str, Any]) -> R:
+    def intercept[R](self, name: str, call: Callable[..., R], args: tuple[Any, ...], kwargs: dict[str, Any]) -> R:
         return call(*args, **kwargs)
 
     def __getattribute__(self, name: str) -> Any:
@@ -67,7 +65,7 @@ class FailingDisk(InterceptingDisk):
     def disarm(self) -> None:
         self._remaining = -1
 
-    def intercept(self, name: str, call: Callable[..., R], args: tuple[Any, ...], kwargs: dict[str, Any]) -> R:
+    def intercept[R](self, name: str, call: Callable[..., R], args: tuple[Any, ...], kwargs: dict[str, Any]) -> R:
         if self._remaining < 0 or (self._code == SHORT and not _can_be_short(name, args)):
             return self._track_fds(name, call(*args, **kwargs), args)
         self._remaining -= 1
@@ -86,7 +84,7 @@ class FailingDisk(InterceptingDisk):
                 result.close()  # type: ignore[attr-defined]
         raise OSError(self._code, os.strerror(self._code))
 
-    def _track_fds(self, name: str, result: R, args: tuple[Any, ...]) -> R:
+    def _track_fds[R](self, name: str, result: R, args: tuple[Any, ...]) -> R:
         if name in RETURNS_FD:
             assert isinstance(result, int)
             self.open_fds.add(result)
@@ -147,7 +145,7 @@ class HangingDisk(InterceptingDisk):
         with self._waiting_changed:
             return self._waiting_changed.wait_for(lambda: self._waiting >= count, seconds)
 
-    def intercept(self, name: str, call: Callable[..., R], args: tuple[Any, ...], kwargs: dict[str, Any]) -> R:
+    def intercept[R](self, name: str, call: Callable[..., R], args: tuple[Any, ...], kwargs: dict[str, Any]) -> R:
         if not self._running.is_set() and (self._names is None or name in self._names) and self._is_below(args, kwargs):
             self._count(1)
             self._running.wait()

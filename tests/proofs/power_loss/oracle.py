@@ -14,7 +14,7 @@ from tests.proofs.power_loss.view import EntryKey, ObjectState, View
 from volgraph.graph import ROOT_GFID, Gfid
 from volgraph.translators.storage.changelog import XATTROP, marked
 
-Names = Mapping[EntryKey, Gfid]
+type Names = Mapping[EntryKey, Gfid]
 
 
 @attrs.define(eq=False)

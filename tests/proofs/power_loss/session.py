@@ -192,7 +192,7 @@ class Recorded:
     first: int
 
 
-Workload = Callable[[Session], None]
+type Workload = Callable[[Session], None]
 
 
 def populate(session: Session) -> None:

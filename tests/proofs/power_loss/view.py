@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import stat as mode_bits
-from typing import Any, TypeAlias
+from typing import Any
 
 import attrs
 
@@ -12,7 +12,7 @@ from volgraph.testing.sweeps.harness import as_coroutine, run_inline
 from volgraph.translators.storage.changelog import XATTROP_INDEX_GFID
 from volgraph.translators.storage.posix import Posix
 
-EntryKey: TypeAlias = tuple[Gfid, bytes]
+type EntryKey = tuple[Gfid, bytes]
 
 CONTENT_MAX = 4096
 

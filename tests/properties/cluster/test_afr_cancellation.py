@@ -228,7 +228,7 @@ async def cancel_after(turns: int, work: Awaitable[object]) -> int:
 CLEANUP_TURNS = 300
 """More loop iterations than the background cleanup for a cancelled caller needs."""
 
-Work = Callable[[Bench], Awaitable[object]]
+type Work = Callable[[Bench], Awaitable[object]]
 
 
 async def check_cancelled(stack: Any, work: Work, missing: bool, turns: int) -> int:

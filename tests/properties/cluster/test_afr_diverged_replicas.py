@@ -37,7 +37,7 @@ SETUP = "mkdir p; write p/1; write p/2; mkdir q; write q/1; write q/2; mkdir p/r
 FOPS_MAX = 20_000
 """A heal that needs more fops is assumed to be looping."""
 ENTRY_FOPS = ("rename", "mkdir", "rmdir", "unlink", "link", "mknod")
-Tree = dict[str, bytes | None]
+type Tree = dict[str, bytes | None]
 
 
 class HealLoop(BaseException):

@@ -36,7 +36,7 @@ CALLS = (
 )
 EVENTS = ("away", "away", "back", "back", "heal", "heal_one", "heal_one", "wait")
 REFUSALS = (errno.EIO, errno.ENOTCONN, errno.ESTALE, errno.EBADF)
-Step = tuple[str, str, str, int]
+type Step = tuple[str, str, str, int]
 
 
 def random_steps(seed: int, count: int = 60) -> list[Step]:

@@ -22,7 +22,7 @@ from volgraph.graph import FOPS
 from volgraph.testing import FaultInjector
 from volgraph.translators import Afr, Posix
 
-Tree = dict[str, object]
+type Tree = dict[str, object]
 
 
 def make_directory(path: Path) -> None:

@@ -47,9 +47,9 @@ class Failed(Enum):
     EIO = errno.EIO
 
 
-Tree = dict[str, bytes | None]
+type Tree = dict[str, bytes | None]
 """What a replica stores, by path. A directory is None."""
-Result = bytes | frozenset[str] | Failed
+type Result = bytes | frozenset[str] | Failed
 """The contents of a file, the listing of a directory, or an error."""
 
 

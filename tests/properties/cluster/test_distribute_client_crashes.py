@@ -22,7 +22,7 @@ from volgraph.translators.storage.memory import MemoryStore
 
 pytestmark = pytest.mark.anyio
 
-Change = Callable[[Bench], Awaitable[object]]
+type Change = Callable[[Bench], Awaitable[object]]
 
 CHANGES = {"mknod", "link", "rename", "unlink", "setattr", "setxattr", "rmdir"}
 """The fops that modify a brick."""

@@ -36,8 +36,8 @@ def anyio_backend(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
 
-Step = Callable[[Bench], Awaitable[object]]
-Tree = dict[str, object]
+type Step = Callable[[Bench], Awaitable[object]]
+type Tree = dict[str, object]
 
 
 async def nothing(bench: Bench) -> None:

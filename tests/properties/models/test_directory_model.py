@@ -30,7 +30,7 @@ from volgraph.translators import Afr, Memory, Posix
 STEPS = 320
 SOAK_STEPS = 10_000
 
-RecordProperty = Callable[[str, object], None]
+type RecordProperty = Callable[[str, object], None]
 
 
 @pytest.fixture

@@ -133,7 +133,7 @@ class World:
 
 # --- steps ------------------------------------------------------------------------------------------------------------
 
-Step = Callable[[World], Any]
+type Step = Callable[[World], Any]
 
 
 def step(name: str, *arguments: Any) -> tuple[Any, ...]:

@@ -139,7 +139,7 @@ def test_every_lock_free_read_answers_in_the_simulation(reached, kinds):
 def test_random_workloads_use_every_fast_path():
     drawn = {step.via for seed in range(4) for steps in draw_path_workload(seed) for step in steps}
 
-    assert drawn == set(get_args(Via))
+    assert drawn == set(get_args(Via.__value__))
 
 
 def draw_contention(seed, replicas):

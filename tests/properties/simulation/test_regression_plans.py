@@ -14,7 +14,7 @@ POOL = unify(
     namespace=afr("names", brick("e"), brick("f")),
 )
 
-Plan = tuple[Tree, list[list[Step]], list[Fault], int]
+type Plan = tuple[Tree, list[list[Step]], list[Fault], int]
 
 PLANS: dict[str, Plan] = {
     "outer heal reaches a pair before it has healed its power loss": (

@@ -19,7 +19,7 @@ from volgraph.translators.storage.memory.store import Journal
 pytestmark = pytest.mark.anyio
 
 
-MODES: tuple[Keep, ...] = get_args(Keep)
+MODES: tuple[Keep, ...] = get_args(Keep.__value__)
 PENDING_KEY = "trusted.afr.other"
 ONE = b"\0\0\0\1" + bytes(8)
 PLACES = 3

@@ -208,7 +208,7 @@ def anyio_backend() -> str:
     return "asyncio"
 
 
-Table = tuple[list[Case], list[Verdict]]
+type Table = tuple[list[Case], list[Verdict]]
 
 
 def kernel_table(base: Path, count: int, seed: int = 1) -> Table:

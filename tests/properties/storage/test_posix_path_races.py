@@ -145,7 +145,7 @@ async def listed(tree: Tree, loc: Loc) -> list[Any]:
 
 
 ALL = NewAttributes(mode=0o612, mtime_ns=10**9, **({"uid": 12, "gid": 34} if AS_ROOT else {}))
-Action = Callable[[Tree], Awaitable[Any]]
+type Action = Callable[[Tree], Awaitable[Any]]
 
 ACTIONS: dict[str, Action] = {
     "lookup": lambda t: t.bench.brick.lookup(t.bench.call(**{"glusterfs.content": 100, "list-xattr": 1}), t.at(b"f")),

@@ -17,7 +17,7 @@ from volgraph.testing.crash.model import ROOT, Image, InitialState, Log
 
 FILE, DIRECTORY = InitialState(mode_bits.S_IFREG | 0o600), InitialState(mode_bits.S_IFDIR | 0o755)
 SEED = 1
-RecordProperty = Callable[[str, object], None]
+type RecordProperty = Callable[[str, object], None]
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from volgraph.volspec import Spec, SpecError, build, parse, parse_yaml
 
-Values = tuple[str, str, Mapping[str, str], Sequence[str]]
+type Values = tuple[str, str, Mapping[str, str], Sequence[str]]
 
 # Fragments that are likely to trip a printer or a lexer.
 PIECES = [

@@ -120,7 +120,7 @@ def _layout(directories: dict[int, Any]) -> dict[Any, Range]:
     return {number: part for number, part in parts.items() if part is not None}
 
 
-Disks = list[MemoryStore]
+type Disks = list[MemoryStore]
 
 
 @asynccontextmanager

@@ -12,9 +12,9 @@ NO_COUNTERS = (".volgraph-id", ".volgraph-milestone")
 MOVED = ".volgraph-moved"
 GFID = "trusted.gfid"
 
-Counters = tuple[int, int, int]
+type Counters = tuple[int, int, int]
 """Data, metadata, entry."""
-CountersByKey = dict[str, Counters]
+type CountersByKey = dict[str, Counters]
 """Nonzero counters. The key is `dirty`, the index of a blamed child, or `1 moved` if child 1 missed a move."""
 
 

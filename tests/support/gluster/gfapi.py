@@ -21,12 +21,10 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from tests.support.gluster.real_gluster import Missing
 from tests.support.paths import ROOT
-
-R = TypeVar("R")
 
 LIBRARY = "libgfapi.so.0"
 CONNECT_SECONDS = 60.0
@@ -273,7 +271,7 @@ def _init_lists(fs: int) -> None:
         head[0] = head[1] = address
 
 
-def in_child(
+def in_child[R](
     volfile: Path,
     work: Callable[..., R],
     *arguments: Any,

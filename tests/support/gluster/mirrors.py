@@ -19,7 +19,7 @@ from tests.support.gluster.sessions import Argument, Kind, Session
 from tests.support.gluster.volfiles import Option, replicate_volfile
 from tests.support.waiting import HANG_SECONDS, wait_until
 
-Step = tuple[Argument, ...]
+type Step = tuple[Argument, ...]
 """A client command and its arguments. Paths are relative to the operation's directory."""
 
 QUIET_SECONDS = 1.2

@@ -197,7 +197,7 @@ class Brick(Daemon):
         return False
 
 
-KernelCache = Literal["nothing", "contents", "all"]
+type KernelCache = Literal["nothing", "contents", "all"]
 CACHE_OPTIONS: dict[KernelCache, tuple[str, ...]] = {
     "nothing": ("--attribute-timeout=0", "--entry-timeout=0", "--fopen-keep-cache=off"),
     "contents": ("--attribute-timeout=0", "--entry-timeout=0"),

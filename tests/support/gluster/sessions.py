@@ -31,8 +31,8 @@ from tests.support.waiting import HANG_SECONDS
 
 THREADS = 32
 
-Kind = Literal["ours", "theirs"]
-Argument = str | int
+type Kind = Literal["ours", "theirs"]
+type Argument = str | int
 
 
 @attrs.define(eq=False)
@@ -111,7 +111,7 @@ class Session:
 
 # --- in the process --------------------------------------------------------------------------------------------------
 
-Commands = Mapping[str, Callable[..., object]]
+type Commands = Mapping[str, Callable[..., object]]
 """The commands of a client. `up` returns the active children.
 
 The caller numbers the files that it opens. An unknown number raises KeyError.

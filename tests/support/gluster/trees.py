@@ -28,7 +28,7 @@ ATIME = 2 * 10**18
 """In 2033, because reading a file does not update an atime in the future."""
 MTIME = 10**18 + 123_456_789
 
-Tree = dict[str, dict[str, Any]]
+type Tree = dict[str, dict[str, Any]]
 
 
 # --- filling ---------------------------------------------------------------------------------------------------------

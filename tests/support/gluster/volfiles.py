@@ -6,7 +6,7 @@ Written without volgraph's own printer, so that a bug in it cannot hide here.
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-Option = str | int | Path
+type Option = str | int | Path
 
 
 def volume(name: str, kind: str, options: dict[str, Option], *subvolumes: str) -> str:

@@ -14,8 +14,8 @@ from zlib import crc32
 
 import attrs
 
-Kind = Literal["file", "directory", "symlink"]
-Result = bytes | str | tuple[object, ...] | None
+type Kind = Literal["file", "directory", "symlink"]
+type Result = bytes | str | tuple[object, ...] | None
 
 DEFINITE_ERRORS = ("ENOENT", "EEXIST", "ENOTDIR", "EISDIR", "ENOTEMPTY", "EINVAL")
 """These errors describe the namespace, so the model must predict them. After any other, the outcome is unknown."""
@@ -57,7 +57,7 @@ class Entry(NamedTuple):
     links: tuple[str, ...]
 
 
-Snapshot = dict[str, Entry]
+type Snapshot = dict[str, Entry]
 
 
 def snapshot_of(found: dict[str, tuple[str, bytes, object]]) -> Snapshot:

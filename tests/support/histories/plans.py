@@ -51,7 +51,7 @@ class Heal:
     subtree: str = ""
 
 
-Step = Op | Kill | Freeze | Restart | Pause | Heal
+type Step = Op | Kill | Freeze | Restart | Pause | Heal
 
 NAMES = "abc"
 DEPTH_MAX = 3

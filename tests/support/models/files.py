@@ -13,8 +13,8 @@ from volgraph.graph import Graph, Translator
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.storage.memory import Memory
 
-Step = tuple[Any, ...]
-Model = dict[str, bytes | None]
+type Step = tuple[Any, ...]
+type Model = dict[str, bytes | None]
 """Path -> contents; None for a directory."""
 
 

@@ -19,7 +19,7 @@ from volgraph.translators import Afr, Posix
 RANDOM = re.compile("[0-9a-f]{32}")
 """The random part of the name that the healer gives to a displaced entry."""
 
-Step = tuple[Any, ...]
+type Step = tuple[Any, ...]
 """("brick", replica, edit, ...) for an out-of-band edit, or (method, ...) for a call on the volume."""
 
 

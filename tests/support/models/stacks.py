@@ -52,7 +52,7 @@ class Bricks:
         return Posix(f"brick-{number}", directory=str(directory), **options)
 
 
-Stack = Callable[[Bricks], Translator]
+type Stack = Callable[[Bricks], Translator]
 STACKS: dict[str, Stack] = {
     "memory": lambda bricks: Memory("brick"),
     **{f"posix, {mode}": (lambda bricks, mode=mode: bricks.posix(metadata=mode)) for mode in MODES},  # type: ignore[misc]

@@ -12,7 +12,7 @@ from volgraph.translators.protocol.wire.handshake import Program
 from volgraph.translators.protocol.wire.xdr import Reader, Records
 
 ATTACHED = handshake.setvolume_reply(0, 0, {"ERROR": "Success", "child_up": 1})
-Responder = Callable[["ScriptedServer", rpc.CallHeader, Reader], bytes | None]
+type Responder = Callable[["ScriptedServer", rpc.CallHeader, Reader], bytes | None]
 
 
 @attrs.define(eq=False)

@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import Any, ClassVar, Concatenate, ParamSpec, TypeVar
+from typing import Any, ClassVar, Concatenate
 
 import attrs
 
@@ -11,9 +11,6 @@ from tests.support.waiting import HANG_SECONDS, until
 from volgraph.graph import ChildDown, ChildUp, Event, Graph, Translator
 from volgraph.graph.features import Features
 from volgraph.translators import Afr, Client, Server
-
-R = TypeVar("R")
-P = ParamSpec("P")
 
 
 @attrs.define(eq=False, repr=False)
@@ -43,7 +40,7 @@ class Wired(Translator):
         elif event.source is self.client or not isinstance(event, ChildUp | ChildDown):
             self.rise(event)
 
-    def relay(
+    def relay[**P, R](
         self, fop: Callable[Concatenate[Any, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
     ) -> Awaitable[R]:
         reply: Awaitable[R] = getattr(self.client, fop.__name__)(*args, **kwargs)

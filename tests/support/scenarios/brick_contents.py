@@ -36,7 +36,7 @@ class Object:
         return attrs.evolve(self, contents="", links=0, xattrs=self.xattrs if is_directory else ())
 
 
-Contents = dict[bytes, Object]
+type Contents = dict[bytes, Object]
 
 
 def contents(brick: Path, *, is_brick: bool = True) -> Contents:

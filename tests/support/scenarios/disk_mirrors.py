@@ -22,7 +22,7 @@ from volgraph import HealReport, VolumeSync
 from volgraph.translators import Afr
 from volgraph.translators.cluster.afr.mirror.policy import Policy
 
-Files = dict[str, bytes]
+type Files = dict[str, bytes]
 """Contents by path. The path of an empty directory ends in a slash."""
 
 DAY = re.compile(r"(\.conflict-\w+)-\d{4}-\d\d-\d\d")
@@ -62,7 +62,7 @@ def by_rename(path: Path, data: bytes) -> None:
     new.rename(path)
 
 
-Save = Callable[[Path, bytes], None]
+type Save = Callable[[Path, bytes], None]
 SAVE_METHODS: list[Save] = [in_place, by_rename]
 
 

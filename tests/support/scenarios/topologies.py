@@ -17,8 +17,8 @@ from tests.support.scenarios.brick_contents import (
 from volgraph.graph import Translator
 from volgraph.translators import Afr, Unify
 
-Bricks = Mapping[str, Translator]
-Check = Callable[[Path, Contents], list[str]]
+type Bricks = Mapping[str, Translator]
+type Check = Callable[[Path, Contents], list[str]]
 
 
 @attrs.frozen

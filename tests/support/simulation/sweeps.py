@@ -37,8 +37,8 @@ WITHOUT_UNLOCK_ERRORS = {**EVERYWHERE, Phase.UNLOCK: (OK, REQUEST_LOST, REPLY_LO
 """A refused unlock would leave the lock held, and the next lock of another level would block forever."""
 
 
-Budgets = Mapping[int | None, Sequence[Operation]]
-Verify = Callable[[SweepReport], None]
+type Budgets = Mapping[int | None, Sequence[Operation]]
+type Verify = Callable[[SweepReport], None]
 
 
 def named(*names: str) -> tuple[Operation, ...]:

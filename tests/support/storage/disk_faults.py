@@ -5,7 +5,7 @@ import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import anyio
 import anyio.to_thread
@@ -17,8 +17,6 @@ from tests.support.waiting import until as until
 from volgraph.graph import ReplyFuture, Seams, State, Translator, fail
 from volgraph.graph.runtime.seams import Pool
 from volgraph.graph.runtime.syscalls import Disk
-
-R = TypeVar("R")
 
 TIMEOUT = 30.0
 """An I/O timeout that expires only when a test advances the clock."""
@@ -47,7 +45,7 @@ class SelectiveDisk(InterceptingDisk):
         finally:
             self._names = ()
 
-    def intercept(self, name: str, call: Callable[..., R], args: tuple[Any, ...], kwargs: dict[str, Any]) -> R:
+    def intercept[R](self, name: str, call: Callable[..., R], args: tuple[Any, ...], kwargs: dict[str, Any]) -> R:
         if name in self._names and self._path in (b"" if isinstance(args[0], int) else os.fsencode(args[0])):
             raise fail(errno.EIO)
         return call(*args, **kwargs)
@@ -64,7 +62,7 @@ class SlowPool(Pool):
     def alone(self, threads: int = 1) -> "SlowPool":
         return self
 
-    def run(self, call: Callable[..., R], *args: object) -> Awaitable[R]:
+    def run[R](self, call: Callable[..., R], *args: object) -> Awaitable[R]:
         if self._resumed:
             return super().run(call, *args)
         future: ReplyFuture[R] = ReplyFuture()

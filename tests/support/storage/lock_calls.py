@@ -28,7 +28,7 @@ ANN = Call(client="one", lk_owner=b"ann")
 BOB = Call(client="one", lk_owner=b"bob")
 CAT = Call(client="two", lk_owner=b"ann")  # the owner bytes of ann, but another connection
 
-LockReply = ReadyReply[Acknowledged] | ReplyFuture[Acknowledged]
+type LockReply = ReadyReply[Acknowledged] | ReplyFuture[Acknowledged]
 
 
 def inodelk(

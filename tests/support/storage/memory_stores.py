@@ -3,16 +3,13 @@
 import pickle
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import TypeVar
 
 from volgraph.graph import Graph
 from volgraph.testing.conformance.harness import FopBench
 from volgraph.translators.storage.memory import Memory, MemoryStore
 
-T = TypeVar("T")
 
-
-def copied(stores: T) -> T:
+def copied[T](stores: T) -> T:
     """Like `copy.deepcopy`, but three times as fast."""
     copies: T = pickle.loads(pickle.dumps(stores))
     return copies

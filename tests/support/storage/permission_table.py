@@ -198,7 +198,7 @@ def _all_cases() -> Iterator[Case]:
 
 # --- the kernel's verdicts -------------------------------------------------------------------------------------------
 
-State = dict[str, tuple[int, int, int]]
+type State = dict[str, tuple[int, int, int]]
 """The mode (with the file type), owner and group of every path of a case."""
 
 

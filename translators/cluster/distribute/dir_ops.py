@@ -26,7 +26,7 @@ from .members import MDS_KEY, Children, asking, joined, permissions
 
 log = get_logger("distribute")
 
-Change = Callable[[Translator, Call], Awaitable[Acknowledged]]
+type Change = Callable[[Translator, Call], Awaitable[Acknowledged]]
 
 
 async def stat(children: Children, call: Call, directory: Gfid) -> Attributes:

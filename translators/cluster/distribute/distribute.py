@@ -6,7 +6,7 @@ import errno
 import os
 import re
 from collections.abc import Awaitable, Callable, Collection, Mapping
-from typing import ClassVar, TypeVar
+from typing import ClassVar
 
 import attrs
 
@@ -87,8 +87,6 @@ from .locks import InnerLocks
 from .lookup import find, found_by_gfid, hinted_lookup, place_of
 from .members import OWN_PREFIX, Children, are_offline
 from .readdir import PAGE_BYTES, Listing
-
-R = TypeVar("R")
 
 INITIAL_STATE_SECONDS = 10.0
 """How long a distribute waits for every child to report up or down before it reports its own state to its parents."""
@@ -192,7 +190,7 @@ class Distribute(Translator, Placed, HashesNames):
             return Placement()
         return Placement(assumes={Assumption.NO_MIRROR}, reserves={OWN_PREFIX})
 
-    def implementation(self, protocol: type[R]) -> R | None:
+    def implementation[R](self, protocol: type[R]) -> R | None:
         return super().implementation(protocol) or (self._admin if isinstance(self._admin, protocol) else None)
 
     async def start(self) -> None:
@@ -340,7 +338,7 @@ class Distribute(Translator, Placed, HashesNames):
     async def readv(self, call: Call, fd: Fd, size: int, offset: int, flags: int = 0) -> Data:
         return await use_file(self.dht, call, fd, lambda child, call: child.readv(call, fd, size, offset, flags))
 
-    def _write(self, call: Call, target: Loc | Fd, wind: Callable[[Translator, Call], Awaitable[R]]) -> Awaitable[R]:
+    def _write[R](self, call: Call, target: Loc | Fd, wind: Callable[[Translator, Call], Awaitable[R]]) -> Awaitable[R]:
         return use_file(self.dht, call, target, wind, again=lambda _: wind)
 
     def writev(self, call: Call, fd: Fd, data: Buffer, offset: int, flags: int = 0) -> Awaitable[Written]:
@@ -496,7 +494,7 @@ class Distribute(Translator, Placed, HashesNames):
 
     # --- fops: locks -------------------------------------------------------------------------------------------------
 
-    async def _at_holder(self, call: Call, at: Loc, wind: Callable[[Translator], Awaitable[R]]) -> R:
+    async def _at_holder[R](self, call: Call, at: Loc, wind: Callable[[Translator], Awaitable[R]]) -> R:
         """Call a fop on the child that has the locks of an object."""
         place = await place_of(self.dht, call, at.gfid)
         if place is None:

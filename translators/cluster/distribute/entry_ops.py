@@ -101,7 +101,7 @@ PARENT_KEY = "glusterfs.preop.parent.key"
 If the layout differs, the brick returns EIO and creates nothing.
 """
 
-Make = Callable[[Translator, Call], Awaitable[Made]]
+type Make = Callable[[Translator, Call], Awaitable[Made]]
 
 
 # --- creating entries -------------------------------------------------------------------------------------------------

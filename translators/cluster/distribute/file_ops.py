@@ -13,7 +13,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import attrs
 from attrs import define
@@ -48,8 +48,7 @@ from .members import Children, as_root
 
 log = get_logger("distribute")
 
-R = TypeVar("R")
-Wind = Callable[[Translator, Call], Awaitable[R]]
+type Wind[R] = Callable[[Translator, Call], Awaitable[R]]
 """Calls a fop on the child that has the file."""
 
 ATTEMPTS_MAX = 8
@@ -114,7 +113,7 @@ async def open_file(
     return reply
 
 
-async def wherever(
+async def wherever[R](
     children: Children, at: Loc, place: Translator, wind: Callable[[Translator], Awaitable[R]]
 ) -> tuple[Translator, R]:
     """Call a fop whose reply has no attributes. If it fails because the file has migrated, follow the file."""
@@ -128,7 +127,7 @@ async def wherever(
     raise _keeps_migrating_error(children)
 
 
-async def use_file(
+async def use_file[R](
     children: Children,
     call: Call,
     target: Loc | Fd,
@@ -218,7 +217,7 @@ def write(children: Children, call: Call, fd: Fd, data: Buffer, offset: int, fla
     return use_file(children, call, fd, lambda child, call: child.writev(call, fd, data, offset, flags), again=again)
 
 
-async def change_file(children: Children, call: Call, target: Loc | Fd, wind: Wind[R]) -> R:
+async def change_file[R](children: Children, call: Call, target: Loc | Fd, wind: Wind[R]) -> R:
     """Call a fop that changes xattrs. Its reply would not reveal a migration, so the file is looked up first."""
     place, copied_to = await locate_for_change(children, target)
     reply = await wind(place, call)
@@ -261,7 +260,7 @@ async def locate_for_change(children: Children, target: Loc | Fd) -> tuple[Trans
     return await _follow(children, target, found), found.copied_to
 
 
-async def _repeat(children: Children, call: Call, target: Loc | Fd, child: Translator, wind: Wind[R]) -> None:
+async def _repeat[R](children: Children, call: Call, target: Loc | Fd, child: Translator, wind: Wind[R]) -> None:
     """Repeat a change on the migration target, as root: permissions were checked on the source."""
     await _open_also(children, target, child)
     xdata = {**(call.xdata or {}), PROTECT_KEY: 1}
@@ -370,7 +369,7 @@ def _iatt_of(reply: Any) -> Iatt | None:
     return next((each for name in WITH_ATTRIBUTES if (each := getattr(reply, name, None)) is not None), None)
 
 
-def _without_migrating_mode(reply: R) -> R:
+def _without_migrating_mode[R](reply: R) -> R:
     for name in WITH_ATTRIBUTES:
         iatt = getattr(reply, name, None)
         if iatt is not None:

@@ -60,7 +60,7 @@ class Range:
 NO_RANGE = Range(0, 0)
 """The range of a child that gets no files."""
 
-Layout = Mapping[Translator, Range]
+type Layout = Mapping[Translator, Range]
 """The range of each child that has one."""
 
 
@@ -120,7 +120,7 @@ rsync writes `photo.jpg` as `.photo.jpg.Xy12zz` and then renames it. Hashing the
 child from the start.
 """
 
-Key = tuple[int, int, int, int]
+type Key = tuple[int, int, int, int]
 _words = struct.Struct("<4I").unpack
 
 

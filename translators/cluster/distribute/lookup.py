@@ -10,7 +10,6 @@ import errno
 import stat as mode_bits
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import TypeVar
 
 from attrs import define
 
@@ -46,12 +45,11 @@ log = get_logger("distribute")
 
 # --- creating and removing link files ---------------------------------------------------------------------------------
 
-R = TypeVar("R")
 
 ATTEMPTS_MAX = 4
 
 
-async def with_link(
+async def with_link[R](
     children: Children, at: Translator, loc: Loc, file: Iatt, place: Translator, make: Callable[[], Awaitable[R]]
 ) -> R:
     """Run `make`, which creates a new name on `place`, and create a link file to it on child `at`.
@@ -434,7 +432,7 @@ async def hinted_lookup(children: Children, call: Call, hint: PathHint) -> Looke
 REPLACED_KEY = f"{OWN_PREFIX}.volgraph-replaced-by"
 """An xattr on a file that a rename is about to replace with a file on another child: the gfid of that file."""
 
-Kept = dict[Gfid, bytes]
+type Kept = dict[Gfid, bytes]
 """The name of each conflict copy, by gfid."""
 
 
@@ -458,7 +456,8 @@ async def clear_hidden(children: Children, call: Call, found: Found, loc: Loc) -
 
     The caller must hold the lock on the name. Otherwise another client may have created a file there since.
     """
-    own, at, kept = as_root(call), Loc(parent=loc.parent, name=loc.name), Kept()
+    own, at = as_root(call), Loc(parent=loc.parent, name=loc.name)
+    kept: Kept = {}
     for child in found.hidden:
         assert found.place is not None
         gfid = await gfid_at(children, child, at)

@@ -193,7 +193,7 @@ def without_own(xdata: Xdata | None) -> Xdata | None:
 LOOKUPS_MAX = 4
 """Number of lookups before differing gfids are reported as an error."""
 
-Answers = Mapping[Translator, Outcome[LookedUp]]
+type Answers = Mapping[Translator, Outcome[LookedUp]]
 
 NO_CHANGE_MISSED = bytes(4)
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import errno
 import stat
 from collections.abc import Awaitable, Iterable, Mapping, Sequence
-from typing import TypeAlias
 
 from volgraph.graph import Acknowledged, Call, Gfid, Iatt, Loc, LookedUp, Outcome, Translator, Xdata, fail, fan_out
 from volgraph.graph.errors import ABSENT, DAMAGED
@@ -114,7 +113,7 @@ def differing_type(entry: Iatt, child: str) -> OSError:
 # ACL.
 
 KEYS = frozenset((ACCESS, DEFAULT))
-Lists: TypeAlias = Mapping[str, bytes | None]
+type Lists = Mapping[str, bytes | None]
 """ACL values by xattr key; None for an ACL that is absent."""
 
 

@@ -18,7 +18,6 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
-from typing import TypeVar
 
 import attrs
 from attrs import define, field, frozen
@@ -172,7 +171,7 @@ async def record_filled(members: Members, gfid: Gfid, data_child: Translator, ia
 
 NO_NAME = Loc()
 
-Step = Callable[[], Awaitable[None]]
+type Step = Callable[[], Awaitable[None]]
 """Called between two entries to let other tasks run. It raises to stop the job."""
 
 ATTEMPTS_MAX = 5
@@ -299,15 +298,13 @@ async def read_backlog(
 # An orphan is an object on a child that the namespace does not list. It was created out of band, or resurrected by a
 # power failure. If a new object needs its name, the orphan is renamed; nothing is overwritten.
 
-R = TypeVar("R")
-
 
 def is_lost_and_found(loc: Loc) -> bool:
     """Return whether `loc` is `lost+found`, which belongs to the disk's file system and is not an orphan."""
     return loc.parent == ROOT_GFID and loc.name in NO_FILES
 
 
-async def displacing_orphan(
+async def displacing_orphan[R](
     members: Members, child: Translator, loc: Loc, gfid: Gfid, work: Callable[[], Awaitable[R]]
 ) -> R:
     """Run `work`, which puts the object `gfid` at `loc` on `child`. If an orphan is there, rename it and retry."""

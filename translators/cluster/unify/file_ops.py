@@ -10,7 +10,6 @@ from __future__ import annotations
 import errno
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import partial
-from typing import TypeVar
 
 import attrs
 
@@ -70,7 +69,6 @@ from .under_afr import noting_blame
 
 log = get_logger("unify")
 
-R = TypeVar("R")
 
 HEAL_INDEX_KEYS = frozenset(("glusterfs.xattrop_index_gfid", "glusterfs.xattrop_dirty_gfid"))
 """The keys of the heal indexes.
@@ -94,18 +92,18 @@ class FileOps(Translator):
         """Placeholder state for an fd that was not opened through this unify."""
         return Opened(Lease(self, held=False))
 
-    def _at_loc(self, call: Call, loc: Loc, wind: Wind[R]) -> Awaitable[R]:
+    def _at_loc[R](self, call: Call, loc: Loc, wind: Wind[R]) -> Awaitable[R]:
         return at_loc(self.members, call, loc, wind)
 
-    def _at_fd(self, call: Call, fd: Fd, wind: Wind[R]) -> Awaitable[R]:
+    def _at_fd[R](self, call: Call, fd: Fd, wind: Wind[R]) -> Awaitable[R]:
         return at_fd(self.members, call, fd, wind)
 
-    def _writing(self, call: Call, fd: Fd, wind: Wind[R]) -> Awaitable[R]:
+    def _writing[R](self, call: Call, fd: Fd, wind: Wind[R]) -> Awaitable[R]:
         """Like `_at_fd`, for a fop that modifies data. The next flush or fsync then updates the location record."""
         self.members.written.add(fd.gfid)
         return at_fd(self.members, call, fd, wind)
 
-    def _growing(self, fop: Callable[[], Awaitable[R]], fd: Fd, at: int, length: int) -> Awaitable[R]:
+    def _growing[R](self, fop: Callable[[], Awaitable[R]], fd: Fd, at: int, length: int) -> Awaitable[R]:
         """Call a fop that needs space for a range of a file. If its disk is full, move the file and call it again."""
         try:
             answer = fop()

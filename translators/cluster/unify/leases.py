@@ -17,7 +17,7 @@ import errno
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from attrs import define
 
@@ -37,8 +37,6 @@ from volgraph.graph import (
 )
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.runtime.tasks import discard
-
-R = TypeVar("R")
 
 log = get_logger("unify")
 
@@ -98,7 +96,7 @@ class Lease:
     idle: ReplyFuture[None] | None = None
     """If set, resolved when no call is in flight any more."""
 
-    def counted(self, answer: Awaitable[R], otherwise: Callable[[], Awaitable[R]]) -> Awaitable[R]:
+    def counted[R](self, answer: Awaitable[R], otherwise: Callable[[], Awaitable[R]]) -> Awaitable[R]:
         """Return `answer`, and count it as in flight until it completes.
 
         If `answer` is a coroutine, it has not started yet. If the lease is gone by the time it starts, `otherwise` is
@@ -112,7 +110,7 @@ class Lease:
             return answer
         return self._run(answer, otherwise)
 
-    async def _run(self, answer: Awaitable[R], otherwise: Callable[[], Awaitable[R]]) -> R:
+    async def _run[R](self, answer: Awaitable[R], otherwise: Callable[[], Awaitable[R]]) -> R:
         if not self.held:
             if isinstance(answer, Coroutine):
                 discard(answer)

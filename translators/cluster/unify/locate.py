@@ -12,7 +12,7 @@ import os
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from attrs import define
 
@@ -364,8 +364,7 @@ def _is_another(gfid: Gfid, outcome: Outcome[LookedUp]) -> bool:
 # Otherwise files may be migrating, so each call locks its file and asks the namespace where the file is. An fd that was
 # opened before a migration is reopened.
 
-R = TypeVar("R")
-Wind = Callable[[Translator, Loc], Awaitable[R]]
+type Wind[R] = Callable[[Translator, Loc], Awaitable[R]]
 """Calls a fop on the node that has the object."""
 
 ATTEMPTS_MAX = 16
@@ -411,11 +410,11 @@ def flushed(members: Members, gfid: Gfid) -> None:
         fd.slots[members.unify].noted = False
 
 
-def at_loc(members: Members, call: Call, loc: Loc, wind: Wind[R]) -> Awaitable[R]:
+def at_loc[R](members: Members, call: Call, loc: Loc, wind: Wind[R]) -> Awaitable[R]:
     return _at(members, call, loc, members.known_lease(loc.gfid), wind)
 
 
-def at_fd(members: Members, call: Call, fd: Fd, wind: Wind[R]) -> Awaitable[R]:
+def at_fd[R](members: Members, call: Call, fd: Fd, wind: Wind[R]) -> Awaitable[R]:
     return _at(members, call, fd, _lease_of(members, fd), wind)
 
 
@@ -424,7 +423,7 @@ def _lease_of(members: Members, fd: Fd) -> Lease | None:
     return members.known_lease(fd.gfid) if state is None else state.lease
 
 
-def _at(members: Members, call: Call, target: Loc | Fd, lease: Lease | None, wind: Wind[R]) -> Awaitable[R]:
+def _at[R](members: Members, call: Call, target: Loc | Fd, lease: Lease | None, wind: Wind[R]) -> Awaitable[R]:
     if lease is None or not lease.held:
         return _search(members, call, target, wind)
     answer = wind(lease.place, Loc(target.gfid))
@@ -433,7 +432,7 @@ def _at(members: Members, call: Call, target: Loc | Fd, lease: Lease | None, win
     return lease.counted(answer, lambda: _search(members, call, target, wind))
 
 
-async def _search(members: Members, call: Call, target: Loc | Fd, wind: Wind[R]) -> R:
+async def _search[R](members: Members, call: Call, target: Loc | Fd, wind: Wind[R]) -> R:
     """Locate the object, and call the fop there."""
     await verify_members(members)
     for _ in range(ATTEMPTS_MAX):
@@ -468,7 +467,7 @@ async def _raise_moved() -> Any:
     raise _Moved
 
 
-async def _with_lock(
+async def _with_lock[R](
     members: Members, target: Loc | Fd, gfid: Gfid, place: Translator, location: LocationRecord | None, wind: Wind[R]
 ) -> R:
     """Call the fop under a lock that prevents migration. Runs to completion even if the caller is cancelled."""
@@ -540,7 +539,7 @@ async def follow_open_files(members: Members, gfid: Gfid) -> None:
                 await at_fd(members, members.own_call(), fd, lambda place, _: ReadyReply(None))
 
 
-async def _at_removed(members: Members, fd: Fd, wind: Wind[R]) -> R:
+async def _at_removed[R](members: Members, fd: Fd, wind: Wind[R]) -> R:
     """Call the fop on an unlinked file, which exists only where it is open.
 
     Raise ESTALE if the file migrated before another client removed it, as this fd would see stale data.
@@ -559,7 +558,7 @@ async def _at_removed(members: Members, fd: Fd, wind: Wind[R]) -> R:
 # --- blocking lock requests -------------------------------------------------------------------------------------------
 
 
-def wait_for_lock(
+def wait_for_lock[R](
     members: Members, call: Call, target: Loc | Fd, wind: Wind[R], undo: Callable[[Translator], Awaitable[object]]
 ) -> Awaitable[R]:
     """Request a lock that another client may hold for long. `undo` releases it.
@@ -576,7 +575,7 @@ def wait_for_lock(
     return _wait_for_lock(members, call, target, wind, undo, answer, lease)
 
 
-async def _wait_for_lock(
+async def _wait_for_lock[R](
     members: Members,
     call: Call,
     target: Loc | Fd,

@@ -9,7 +9,7 @@ import errno
 import itertools
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Collection, Sequence
-from typing import Any, Concatenate, ParamSpec, TypeAlias, TypeVar
+from typing import Any, Concatenate
 
 from attrs import define
 
@@ -54,10 +54,8 @@ log = get_logger("unify")
 # A failed disk returns EIO until its next health check. Every directory is on every disk, so all changes to directories
 # would fail until then.
 
-R = TypeVar("R")
 
-
-async def failed_as_offline(outcomes: list[Outcome[R]]) -> list[Outcome[R]]:
+async def failed_as_offline[R](outcomes: list[Outcome[R]]) -> list[Outcome[R]]:
     """Health-check each disk whose error suggests a failure. If it is then down, replace its error with ENOTCONN."""
     for number, outcome in enumerate(outcomes):
         child, error = outcome.child, outcome.error
@@ -70,7 +68,7 @@ async def failed_as_offline(outcomes: list[Outcome[R]]) -> list[Outcome[R]]:
 
 # --- in-process entry locks, for exclusive access ---------------------------------------------------------------------
 
-Name: TypeAlias = tuple[Gfid, bytes]
+type Name = tuple[Gfid, bytes]
 """The gfid of a directory, and a name in it."""
 
 
@@ -110,7 +108,6 @@ class LocalEntryLocks:
 
 # --- member state -----------------------------------------------------------------------------------------------------
 
-P = ParamSpec("P")
 
 SHORT_ID = 12
 """The length of an abbreviated disk id. On ext4, all xattrs of a root share 4 KiB."""
@@ -349,7 +346,7 @@ class Members:
             if child.name in reasons:
                 self.leases.lose(child)
 
-    async def ask_children(
+    async def ask_children[**P, R](
         self, fop: Callable[Concatenate[Any, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
     ) -> list[Outcome[R]]:
         """Call a fop on every child.

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
 
 import anyio
 import anyio.lowlevel
@@ -26,8 +25,6 @@ from .members import Members
 from .mirrors import domains_above, has_replica_conflict, replica_count
 from .scheduler import Scheduler
 
-R = TypeVar("R")
-
 log = get_logger("unify")
 
 RETRY_SECONDS = 30.0
@@ -42,7 +39,7 @@ class Overflow:
     scheduler: Scheduler
     _turn: anyio.Lock | None = field(init=False, default=None)
 
-    async def guard(self, attempt: Awaitable[R], fop: Callable[[], Awaitable[R]], fd: Fd, at: int, length: int) -> R:
+    async def guard[R](self, attempt: Awaitable[R], fop: Callable[[], Awaitable[R]], fd: Fd, at: int, length: int) -> R:
         """Await `attempt`, a call of `fop` that needs space for `length` bytes at `at`. Retry it on ENOSPC."""
         try:
             return await attempt
@@ -51,7 +48,7 @@ class Overflow:
                 raise
             return await self.retry(error, fop, fd, at, length)
 
-    async def retry(self, error: OSError, fop: Callable[[], Awaitable[R]], fd: Fd, at: int, length: int) -> R:
+    async def retry[R](self, error: OSError, fop: Callable[[], Awaitable[R]], fd: Fd, at: int, length: int) -> R:
         """Move the file and call `fop` again, which has failed with `error`. Raise that if the file stays."""
         if not await self._make_space(fd, at, length):
             raise error

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from volgraph.graph import NULL_GFID, Gfid, Loc, LookedUp, Translator, fail, fan_out
 from volgraph.translators.common.cluster import is_durable_at
@@ -154,13 +153,12 @@ def _gfid_of(reply: LookedUp | None) -> Gfid:
 
 # --- locking and retry ------------------------------------------------------------------------------------------------
 
-R = TypeVar("R")
 
 ATTEMPTS_MAX = 16
 """Maximum attempts of work that conflicts with other clients' operations, before it fails with EBUSY."""
 
 
-async def read_settled(members: Members, work: Callable[[], Awaitable[R]]) -> R:
+async def read_settled[R](members: Members, work: Callable[[], Awaitable[R]]) -> R:
     """Run read-only `work` without locks. If it encounters an intent, resolve the intent and retry."""
     for _ in range(ATTEMPTS_MAX):
         try:
@@ -171,7 +169,7 @@ async def read_settled(members: Members, work: Callable[[], Awaitable[R]]) -> R:
     raise fail(errno.EBUSY, f"{members.name}: other clients keep changing the names of this object")
 
 
-async def change_names(members: Members, locs: tuple[Loc, ...], work: Callable[[], Awaitable[R]]) -> R:
+async def change_names[R](members: Members, locs: tuple[Loc, ...], work: Callable[[], Awaitable[R]]) -> R:
     """Run `work`, which changes the names `locs`, under their entry locks.
 
     The caller must run this in a task of the graph. Otherwise cancellation would interrupt the operation midway.

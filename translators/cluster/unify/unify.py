@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Collection, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 import attrs
 
@@ -95,9 +95,6 @@ from .transaction import change_names, read_settled
 from .under_afr import place_of_journal, raise_if_blaming
 
 log = get_logger("unify")
-
-
-R = TypeVar("R")
 
 
 INITIAL_STATE_SECONDS = 10.0
@@ -205,7 +202,7 @@ class Unify(FileOps, LossReporter):
         if self.scheduler == "switch":
             self.members.before_new_name = self._note_if_too_few
 
-    def implementation(self, protocol: type[R]) -> R | None:
+    def implementation[R](self, protocol: type[R]) -> R | None:
         return super().implementation(protocol) or (self._admin if isinstance(self._admin, protocol) else None)
 
     def _policy(self) -> Policy:
@@ -410,7 +407,7 @@ class Unify(FileOps, LossReporter):
     async def _find_settled(self, call: Call, loc: Loc) -> Found:
         return await read_settled(self.members, lambda: find(self.members, call, loc))
 
-    def _change(self, work: Coroutine[Any, Any, R]) -> Awaitable[R]:
+    def _change[R](self, work: Coroutine[Any, Any, R]) -> Awaitable[R]:
         """Run a change in a task of the graph, so that it completes even if the caller is cancelled."""
         self.members.change.resolve(None)
         return self.tasks.start(work)

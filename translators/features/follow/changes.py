@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any, TypeAlias
+from typing import Any
 
 import attrs
 
@@ -14,7 +14,7 @@ from volgraph.graph.helpers import CHANGING
 from volgraph.graph.runtime.seams import Clock
 from volgraph.graph.translator import FopTable
 
-Changed: TypeAlias = tuple[Gfid, bytes]
+type Changed = tuple[Gfid, bytes]
 """An object with an empty name, or a directory with the name of an entry, as in `ObjectsChanged`."""
 
 RECORDED_MAX = 100_000

@@ -10,7 +10,7 @@ import re
 from collections.abc import AsyncIterator, Collection, Iterator, Sequence
 from contextlib import asynccontextmanager, closing
 from importlib.util import find_spec
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import attrs
 
@@ -54,8 +54,6 @@ from .retrieval import restore_points
 from .store import Store
 from .target import Target
 from .volume import VolumeTarget
-
-P = TypeVar("P")
 
 
 def _url(value: str) -> str:
@@ -272,7 +270,7 @@ class Follow(Translator, HoldsSecrets, Placed, Extractable):
             self._follower.state_changed()
         super().notify(event)
 
-    def implementation(self, protocol: type[P]) -> P | None:
+    def implementation[P](self, protocol: type[P]) -> P | None:
         if cast(type, protocol) in (Following, Diagnosable):
             return cast("P | None", self._follower)
         return super().implementation(protocol)

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
-from typing import Generic, TypeVar
 
 import anyio
 import anyio.lowlevel
@@ -15,13 +14,11 @@ import anyio.lowlevel
 from volgraph.graph import Call, Fd, Gfid, Iatt, Loc, Translator, Xdata
 from volgraph.graph.errors import ABSENT
 
-T = TypeVar("T")
-
 PAGE_BYTES = 16 * 1024
 """The size of one readdirp. A local brick blocks all callers while it fills the page."""
 
 
-class paced(Generic[T]):
+class paced[T]:
     """Iterate asynchronously over items that take no I/O, and let other tasks run after each `batch` of them."""
 
     def __init__(self, items: Iterable[T], batch: int = 100) -> None:
@@ -40,7 +37,7 @@ class paced(Generic[T]):
         raise StopAsyncIteration
 
 
-class Locks(Generic[T]):
+class Locks[T]:
     """Locks by name. Several are taken together, so holders cannot deadlock. Taking free ones does not yield."""
 
     def __init__(self) -> None:

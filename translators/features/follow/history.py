@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from .catalog import PAGE_ROWS, TIME_MAX, Catalog, Row, parse_row
 from .clocks import SPACING_NS, UNDATED, Reading, State
@@ -61,7 +61,7 @@ class Stray(NamedTuple):
     age: int
 
 
-Record: TypeAlias = State | Version | Gap | Stray
+type Record = State | Version | Gap | Stray
 
 
 class History:

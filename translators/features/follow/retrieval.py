@@ -10,7 +10,6 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from typing import TypeAlias
 
 from volgraph.graph import Assumption, Translator, host
 from volgraph.graph.following import (
@@ -38,7 +37,7 @@ from .target import RESERVED, Archived, Metadata
 
 log = get_logger("follow")
 
-Write: TypeAlias = Callable[[bytes, int], Awaitable[object]]
+type Write = Callable[[bytes, int], Awaitable[object]]
 """Receives a piece of a file and its offset."""
 
 FAILURES_MAX = 100

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import chain
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import anyio
 import attrs
@@ -37,7 +37,6 @@ from .target import NO_SPACE, RESERVED, STAGING, Archived, KeyRefused, Metadata,
 
 log = get_logger("follow")
 
-T = TypeVar("T")
 
 FORMAT = 1
 HISTORY_FORMAT = 1
@@ -469,7 +468,7 @@ class Store:
         await self.target.get(key, sink)
         return bytes(data)
 
-    async def _read_either(self, key: str, parse: Callable[[bytes], T], both: bool) -> T | None:
+    async def _read_either[T](self, key: str, parse: Callable[[bytes], T], both: bool) -> T | None:
         """Parse the first intact copy of a record or segment. Note faults in `bad_copies`, or else in `damage`."""
         found, faults = None, dict[str, str]()
         for each in _copies(key):

@@ -5,13 +5,13 @@ from __future__ import annotations
 import errno
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import ClassVar, TypeAlias
+from typing import ClassVar
 
-Metadata: TypeAlias = Mapping[str, str]
+type Metadata = Mapping[str, str]
 """A few short ASCII values that are stored with an object."""
-Source: TypeAlias = Callable[[], Awaitable[bytes]]
+type Source = Callable[[], Awaitable[bytes]]
 """Returns the next piece of an object, or nothing at its end. An exception aborts the upload."""
-Sink: TypeAlias = Callable[[bytes], Awaitable[object]]
+type Sink = Callable[[bytes], Awaitable[object]]
 
 PIECE_BYTES = 1 << 20
 TRANSFER_BYTES = 32 << 20

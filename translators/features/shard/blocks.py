@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from attrs import define, field
 
@@ -31,9 +31,6 @@ from volgraph.graph.status import Remedy, refusal
 from volgraph.graph.xdata import SYNC_DIR_ONLY_KEY
 from volgraph.translators.common.cluster import BLOCK_DIRECTORY
 from volgraph.translators.common.data_loss import loss_state_of, unpack_verifiers
-
-R = TypeVar("R")
-T = TypeVar("T")
 
 DIRECTORY_NAME = b".shard"
 DIRECTORY = BLOCK_DIRECTORY
@@ -77,7 +74,7 @@ class Blocks:
     def file_of(self, block: Gfid) -> Gfid | None:
         return self._files.get(block)
 
-    async def results(self, work: Callable[[T], Awaitable[R]], items: Sequence[T]) -> list[R]:
+    async def results[T, R](self, work: Callable[[T], Awaitable[R]], items: Sequence[T]) -> list[R]:
         """Run `work` on the items concurrently, and return the results in their order."""
         if len(items) == 1:
             return [await work(items[0])]
@@ -162,7 +159,7 @@ class Blocks:
                 if error.errno != errno.EEXIST:
                     raise
 
-    async def use(
+    async def use[R](
         self, call: Call, gfid: Gfid, number: int, fop: Callable[[Fd], Awaitable[R]], make: bool = False
     ) -> R | None:
         """Call a fop on one block. Return None if the block does not exist and `make` is false."""
@@ -177,7 +174,7 @@ class Blocks:
                     raise
                 self.forget(gfid, number)  # another client has removed it since the lookup
 
-    async def change(
+    async def change[R](
         self, call: Call, gfid: Gfid, number: int, fop: Callable[[Fd], Awaitable[R]], make: bool = False
     ) -> R | None:
         """Like `use`, for a fop that the next `sync` must make durable."""

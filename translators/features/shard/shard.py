@@ -10,7 +10,7 @@ import zlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import attrs
 
@@ -87,8 +87,6 @@ from .sizes import (
     pieces,
     xattrs_of,
 )
-
-R = TypeVar("R")
 
 log = get_logger("shard")
 
@@ -260,7 +258,7 @@ class Shard(Translator, Placed, ChangeSource):
                 if error.errno not in (*ABSENT, errno.ENOTCONN):  # with these errors the lock is gone anyway
                     log.warning("%s: cannot release a lock, which may block other clients: %s", self.name, error)
 
-    def _run_shielded(self, gfid: Gfid, change: Coroutine[Any, Any, R]) -> ReplyFuture[R]:
+    def _run_shielded[R](self, gfid: Gfid, change: Coroutine[Any, Any, R]) -> ReplyFuture[R]:
         """Run a change to a file as a task, so that it releases its lock even if the caller is cancelled."""
         file, coming = self._files.pin(gfid), self.tasks.start(change)
 
@@ -295,7 +293,7 @@ class Shard(Translator, Placed, ChangeSource):
         file.length = size.length
         return self._with_size(iatt, size)
 
-    async def _with_file_attributes(self, call: Call, reply: R, target: Fd | None = None) -> R:
+    async def _with_file_attributes[R](self, call: Call, reply: R, target: Fd | None = None) -> R:
         """Replace the first block's attributes with the whole file's, in the reply of a fop that changes no size."""
         iatts = {name: getattr(reply, name, None) for name in ("iatt", "pre", "post")}
         of_file = {name: iatt for name, iatt in iatts.items() if iatt is not None and iatt.is_file}
@@ -426,7 +424,7 @@ class Shard(Translator, Placed, ChangeSource):
             return await self._with_file_attributes(call, renamed)
         return renamed
 
-    async def _removing_last_link(self, call: Call, loc: Loc, fop: Callable[[], Awaitable[R]]) -> R:
+    async def _removing_last_link[R](self, call: Call, loc: Loc, fop: Callable[[], Awaitable[R]]) -> R:
         """Run a fop that may remove the last link of the file at `loc`, and then delete that file's blocks.
 
         The fop waits for the file's in-flight changes. Otherwise a write could create a block after the others were
@@ -469,7 +467,7 @@ class Shard(Translator, Placed, ChangeSource):
         is_sharded = iatt.is_file and file.block_size and (file.extent > file.block_size or file.fds or file.in_flight)
         return iatt if is_sharded else None
 
-    async def _remove_with_blocks(self, call: Call, gfid: Gfid, fop: Callable[[], Awaitable[R]]) -> R:
+    async def _remove_with_blocks[R](self, call: Call, gfid: Gfid, fop: Callable[[], Awaitable[R]]) -> R:
         """Run a fop that removes the file's last link, and schedule the deletion of its blocks."""
         file = self._files[gfid]
         assert file.block_size

@@ -169,7 +169,7 @@ class Expiry:
         ]
         return sorted(found, key=lambda batch: batch.time)
 
-    async def _objects(self, batches: Sequence[_StoredBatch]) -> AsyncGenerator[_Object, None]:
+    async def _objects(self, batches: Sequence[_StoredBatch]) -> AsyncGenerator[_Object]:
         """Yield every object of the batches, each directory after its entries."""
         todo = [_Object(batch, "", batch.loc, batch.iatt) for batch in reversed(batches)]
         while todo:

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from contextlib import asynccontextmanager
 from fnmatch import fnmatchcase
 from functools import partial
-from typing import Any, ClassVar, TypeAlias, TypeVar, cast
+from typing import Any, ClassVar, cast
 
 import attrs
 
@@ -71,10 +71,8 @@ from .layout import (
 
 log = get_logger("trash")
 
-K = TypeVar("K")
-R = TypeVar("R")
-Process: TypeAlias = tuple[str, int]
-FopTable: TypeAlias = Mapping[str, Callable[..., Awaitable[Any]]]
+type Process = tuple[str, int]
+type FopTable = Mapping[str, Callable[..., Awaitable[Any]]]
 
 ENTRY_BYTES = 256 << 10
 """The space that a new directory entry is assumed to take, as a file with inline contents may."""
@@ -130,7 +128,7 @@ class _Interval:
     """The latest copy, unless that is the first."""
 
 
-def _remember(table: dict[K, R], key: K, value: R, limit: int = SCRATCH_MAX) -> R:
+def _remember[K, R](table: dict[K, R], key: K, value: R, limit: int = SCRATCH_MAX) -> R:
     """Make an entry the newest of a table, and drop the oldest beyond `limit`. Return the value."""
     table.pop(key, None)
     table[key] = value
@@ -460,7 +458,7 @@ class Trash(ChangeHook, Placed):
             return "trash-max-filesize"
         return "max-copy-size" if change.size is not None and old.size > self.max_copy_size else None
 
-    async def around(self, change: Change, apply: Callable[[], Awaitable[R]]) -> R:
+    async def around[R](self, change: Change, apply: Callable[[], Awaitable[R]]) -> R:
         old = change.old
         if old is None:
             return await self._without_keeping(change, apply, "it cannot be read")
@@ -484,7 +482,7 @@ class Trash(ChangeHook, Placed):
             change.target.slots[self] = True
         return reply
 
-    async def _without_keeping(self, change: Change, apply: Callable[[], Awaitable[R]], reason: str) -> R:
+    async def _without_keeping[R](self, change: Change, apply: Callable[[], Awaitable[R]], reason: str) -> R:
         reply = await apply()
         if not self._is_in_trash(change.path):
             log.warning("%s: %r was not kept in the trash: %s", self.name, change.path or change.target, reason)
@@ -506,7 +504,7 @@ class Trash(ChangeHook, Placed):
         """Return whether a link would not do. A `put` may see one that a rival's trash is about to withdraw."""
         return change.size is not None or (old.is_file and (change.from_mirror or old.nlink > 1 or self._is_degraded()))
 
-    async def _keep_and_apply(self, change: Change, old: Iatt, path: str, apply: Callable[[], Awaitable[R]]) -> R:
+    async def _keep_and_apply[R](self, change: Change, old: Iatt, path: str, apply: Callable[[], Awaitable[R]]) -> R:
         """Raise `_CannotKeep` only before anything is changed. Any other failure to keep the file refuses the fop."""
         call, target = change.call.with_xdata(None), change.target
         await self._require_permitted(change, old)
@@ -711,7 +709,7 @@ class Trash(ChangeHook, Placed):
         await self.child.fsync(ROOT, copy)
         await self.child.flush(ROOT, copy)
 
-    async def _remove_directory(self, call: Call, old: Iatt, path: str, apply: Callable[[], Awaitable[R]]) -> R:
+    async def _remove_directory[R](self, call: Call, old: Iatt, path: str, apply: Callable[[], Awaitable[R]]) -> R:
         xattrs: Mapping[str, bytes] | None
         try:
             xattrs = (await self.child.getxattr(ROOT, Loc(old.gfid), None)).values
@@ -753,7 +751,7 @@ class Trash(ChangeHook, Placed):
 
     # --- batches ------------------------------------------------------------------------------------------------------
 
-    async def _store(
+    async def _store[R](
         self,
         call: Call,
         path: str,
@@ -873,7 +871,7 @@ class Trash(ChangeHook, Placed):
 
     # --- expiry -------------------------------------------------------------------------------------------------------
 
-    async def _allocating(self, name: str, fop: Callable[..., Awaitable[R]], /, *args: Any, **kwargs: Any) -> R:
+    async def _allocating[R](self, name: str, fop: Callable[..., Awaitable[R]], /, *args: Any, **kwargs: Any) -> R:
         """Run a fop that needs space. The trash gives way shortly before the volume is full, or else after ENOSPC.
 
         The error alone would come too late: a mirror reports none if only one replica is full, and degrades instead.

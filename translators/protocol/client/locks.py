@@ -24,7 +24,7 @@ from ..wire.procedures import ANONYMOUS, BY_FOP, Procedure
 from ..wire.rpc import lock_owner
 from .connection import Pending
 
-Send = Callable[[Procedure, Call, Sequence[Any]], None]
+type Send = Callable[[Procedure, Call, Sequence[Any]], None]
 EVERY_TIME = 1 << 30
 """Larger than any real lock count. Subtracting it clears the count."""
 

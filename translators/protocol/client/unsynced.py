@@ -11,13 +11,11 @@ from __future__ import annotations
 import errno
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from volgraph.graph import Call, Gfid, ReplyFuture, host, is_outcome_unknown
 from volgraph.graph.xdata import CONTENTS_KEY
 from volgraph.translators.common.data_loss import FILES_MAX, changed_directories, unpack_verifiers
-
-R = TypeVar("R")
 
 LOST = "a power loss on the server may have dropped changes since the last fsync"
 
@@ -84,7 +82,7 @@ class UnsyncedFiles:
 
         reply.when_settled(settled)
 
-    def follow_sync(self, gfid: Gfid, reply: ReplyFuture[R]) -> ReplyFuture[R]:
+    def follow_sync[R](self, gfid: Gfid, reply: ReplyFuture[R]) -> ReplyFuture[R]:
         """Return the reply to an fsync that was just sent, or EIO in its place if an earlier write may be lost."""
         if (first := self._files.pop(gfid, None)) is None:
             return reply

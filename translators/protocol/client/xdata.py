@@ -7,7 +7,7 @@ that copies the xattrs of an open file would copy them or try to remove them.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from volgraph.graph import NULL_GFID, Call, Entries, Loc, LookedUp, ReplyFuture, Xattrs
 from volgraph.graph.features import PathHint, for_ancestors, verify_path_hint
@@ -39,7 +39,6 @@ async def without_unlisted(answer: Awaitable[Xattrs]) -> Xattrs:
 # new brick. So `trusted.afr.KEY` is stored on the bricks as `trusted.volgraph-above.KEY`, which GlusterFS copies like
 # any other xattr.
 
-V = TypeVar("V")
 
 ON_BRICKS = "trusted.volgraph-above."
 WITH_KEYS = frozenset(f"{f}{fop}" for f in ("", "f") for fop in ("getxattr", "setxattr", "removexattr", "xattrop"))
@@ -77,11 +76,11 @@ def _key_above(key: str) -> str:
     return AFR_PREFIX + key.removeprefix(ON_BRICKS) if key.startswith(ON_BRICKS) else key
 
 
-def _below(values: Mapping[str, V]) -> dict[str, V]:
+def _below[V](values: Mapping[str, V]) -> dict[str, V]:
     return {_key_below(key): value for key, value in values.items()}
 
 
-def _above(values: Mapping[str, V]) -> dict[str, V]:
+def _above[V](values: Mapping[str, V]) -> dict[str, V]:
     """Translate keys back to the mirror's names. Drop the volume's own changelog, whose keys could collide."""
     return {_key_above(key): value for key, value in values.items() if not key.startswith(AFR_PREFIX)}
 

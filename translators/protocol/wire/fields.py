@@ -39,7 +39,7 @@ from .xdr import PADDING, WORD, Reader, from_text, opaque, text
 
 # --- compiling layouts ------------------------------------------------------------------------------------------------
 
-Scope = dict[str, Any]
+type Scope = dict[str, Any]
 """The global namespace of a generated function."""
 
 

@@ -159,9 +159,9 @@ ROWS: Final = (
 ANONYMOUS = -2
 """The number of an fd that is not open on the server. A fop on it acts on the gfid."""
 
-Number = Callable[[Fd], int]
-Resolve = Callable[[Gfid, int], Fd]
-Values = list[Any]
+type Number = Callable[[Fd], int]
+type Resolve = Callable[[Gfid, int], Fd]
+type Values = list[Any]
 
 ALL_KINDS = {**KINDS, "listing": LISTING, "listing-plus": LISTING_PLUS}
 SIGN = 0x80

@@ -6,7 +6,7 @@ import os
 from array import array
 from collections.abc import Callable, Iterable, Iterator
 from itertools import accumulate
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from attrs import define
 
@@ -106,4 +106,4 @@ class OpenDirectory(ReopenableSlot):
     hidden: int = 0
 
 
-Slot: TypeAlias = OpenFile | OpenDirectory
+type Slot = OpenFile | OpenDirectory

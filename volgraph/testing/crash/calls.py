@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from traceback import walk_stack
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import attrs
 
@@ -51,7 +51,7 @@ class Stamps:
 
 # --- numbering calls and injecting failures ---------------------------------------------------------------------------
 
-Place: TypeAlias = tuple[int, bytes]
+type Place = tuple[int, bytes]
 """A directory entry: the parent directory's object number, and the name."""
 
 WATCHED = (

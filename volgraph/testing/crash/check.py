@@ -23,7 +23,7 @@ from inspect import isasyncgen, isawaitable
 from itertools import islice
 from pathlib import Path
 from types import CoroutineType, FunctionType, GeneratorType
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 import attrs
 
@@ -99,8 +99,8 @@ def _state(obj: Any) -> bytes | None:
 
 # --- running the trials -----------------------------------------------------------------------------------------------
 
-Work: TypeAlias = Callable[[Path], Any]
-Check: TypeAlias = Callable[[Path, list[Any]], Any]
+type Work = Callable[[Path], Any]
+type Check = Callable[[Path, list[Any]], Any]
 
 LOGS = {"posix": PosixLog, "ext4": Ext4Log}
 REFUSALS = {"fail": errno.EIO, "full": errno.ENOSPC}

@@ -7,7 +7,7 @@ import sqlite3
 import stat
 import stat as mode_bits
 from collections.abc import Iterator
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from .model import ROOT, Image, Snapshot
 
@@ -30,7 +30,7 @@ class Found(NamedTuple):
         return repr(self.data) if len(self.data) <= 60 else f"{self.data[:40]!r}... ({len(self.data)} bytes)"
 
 
-Contents: TypeAlias = dict[str, Found]
+type Contents = dict[str, Found]
 """Maps each relative path to what is there."""
 
 

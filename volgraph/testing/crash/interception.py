@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from types import FunctionType, ModuleType
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 from volgraph.graph.host import IS_LINUX
 
@@ -30,7 +30,7 @@ if IS_LINUX:
 
 # --- temporary monkeypatching -----------------------------------------------------------------------------------------
 
-Function: TypeAlias = Callable[..., Any]
+type Function = Callable[..., Any]
 
 
 @contextmanager

@@ -29,14 +29,14 @@ import stat as mode_bits
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import attrs
 
 ROOT = 0
 """The object number of the brick's root directory."""
 
-Key: TypeAlias = tuple[Any, ...]
+type Key = tuple[Any, ...]
 """Identifies what a change modifies.
 
 One of ("name", directory, name), ("attribute", object, which), ("size", object), ("data", object, offset) or

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from difflib import get_close_matches
 from itertools import groupby
-from typing import Any, TypeAlias
+from typing import Any
 
 import attrs
 
@@ -194,7 +194,7 @@ def _hole(contents: bytes, at: int) -> bool:
     return at == len(contents) or contents[at] == 0
 
 
-Entries: TypeAlias = set[tuple[bytes, int]]
+type Entries = set[tuple[bytes, int]]
 
 
 def judge_listings(plain: PlainDirectory, stack: StackedDirectory, steady: dict[int, Entries]) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import stat as mode_bits
 from collections.abc import Callable, Iterator, Sequence
 from random import Random
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import attrs
 from hypothesis import strategies as st
@@ -22,8 +22,7 @@ from ..payloads import payload
 if TYPE_CHECKING:
     from hypothesis.strategies import SearchStrategy
 
-T = TypeVar("T")
-Step: TypeAlias = tuple[Any, ...]
+type Step = tuple[Any, ...]
 
 NAMES = (
     b"a",
@@ -90,7 +89,7 @@ class Dice:
         self._numbers = iter(numbers)
         self.scene = scene
 
-    def pick(self, choices: Sequence[T]) -> T:
+    def pick[T](self, choices: Sequence[T]) -> T:
         return choices[next(self._numbers, 0) % len(choices)]
 
     # --- paths -------------------------------------------------------------------------------------------------------

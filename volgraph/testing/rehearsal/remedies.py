@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import combinations
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import attrs
 
@@ -20,8 +20,8 @@ from volgraph.volspec import SpecError
 from .deployment import Deployment, with_options
 from .stage import SAFETY, Column
 
-Options: TypeAlias = Mapping[str, str]
-Changes: TypeAlias = Mapping[str, Options]
+type Options = Mapping[str, str]
+type Changes = Mapping[str, Options]
 """Options to set, by volume."""
 
 

@@ -20,23 +20,21 @@ from contextlib import ExitStack, contextmanager
 from contextvars import Context
 from heapq import heappop, heappush
 from itertools import count
-from typing import Any, Generic, NoReturn, TypeVar, TypeVarTuple
+from typing import Any, NoReturn
 from weakref import WeakKeyDictionary
 
 import attrs
 
 from .transcript import NO_THREADS, STEPS_MAX, SimDeadlock, SimLivelock, Transcript, no_threads, recording, where
 
-R = TypeVar("R")
-Ts = TypeVarTuple("Ts")
-Step = tuple[int, int, asyncio.Handle]
+type Step = tuple[int, int, asyncio.Handle]
 
 BACKENDS = ("asyncio", "trio")
 TURNS_MAX = 100_000
 
 
 @attrs.define
-class Finished(Generic[R]):
+class Finished[R]:
     """The result of a simulated run. `seconds` is the elapsed virtual time."""
 
     value: R
@@ -45,7 +43,7 @@ class Finished(Generic[R]):
     seconds: float
 
 
-def run(
+def run[R](
     main: Callable[[], Coroutine[Any, Any, R]],
     seed: int,
     backend: str = "asyncio",
@@ -168,7 +166,7 @@ class SimLoop(SocketlessLoop):
     def time(self) -> float:
         return self._now
 
-    def call_at(
+    def call_at[*Ts](
         self, when: float, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
     ) -> asyncio.TimerHandle:
         """Like asyncio's `call_at`, but the heap compares numbers, which is much faster than comparing handles."""

@@ -16,7 +16,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from heapq import heappop, heappush
 from itertools import count
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import trio
@@ -24,10 +24,8 @@ from trio._core import _run as trio_run
 
 from .transcript import SimDeadlock, SimLivelock, Transcript, where
 
-R = TypeVar("R")
 
-
-def run_on_trio(main: Callable[[], Coroutine[Any, Any, R]], seed: int, transcript: Transcript) -> R:
+def run_on_trio[R](main: Callable[[], Coroutine[Any, Any, R]], seed: int, transcript: Transcript) -> R:
     with seeded(seed):
         simulation = _Simulation(transcript)
         return trio.run(simulation.run, main, clock=simulation, instruments=[simulation])
@@ -94,7 +92,7 @@ class _Simulation(trio.abc.Clock, trio.abc.Instrument):
         self._ending = False
         self._scope = trio.CancelScope()
 
-    async def run(self, main: Callable[[], Coroutine[Any, Any, R]]) -> R:
+    async def run[R](self, main: Callable[[], Coroutine[Any, Any, R]]) -> R:
         answers: list[R] = []
         with self._scope:
             try:

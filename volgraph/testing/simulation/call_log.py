@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar
 from functools import partial, wraps
 from inspect import getmembers, iscoroutinefunction, ismethod
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 import anyio.lowlevel
 import attrs
@@ -22,8 +22,7 @@ from volgraph.volume import Volume
 
 from ..runtime.loop import now
 
-T = TypeVar("T")
-Record: TypeAlias = Callable[[str, Callable[[], Awaitable[Any]]], Awaitable[Any]]
+type Record = Callable[[str, Callable[[], Awaitable[Any]]], Awaitable[Any]]
 """Takes the text of a call and the function that makes it."""
 
 VALUE_MAX = 40
@@ -95,7 +94,7 @@ class CallLog:
         return result
 
 
-def _record_public_methods(cls: type[T]) -> type[T]:
+def _record_public_methods[T](cls: type[T]) -> type[T]:
     def wrap(name: str, method: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
         @wraps(method)
         async def recorded(self: Any, /, *args: Any, **kwargs: Any) -> Any:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import attrs
 
@@ -20,10 +20,10 @@ from volgraph.graph import NULL_GFID, ROOT_GFID, Gfid
 
 from .plan import Do
 
-Key: TypeAlias = tuple[Gfid, bytes]
+type Key = tuple[Gfid, bytes]
 """A directory and the name of an entry, or an object and one of its fields: `MODE`, a block or an appended record."""
-State: TypeAlias = Mapping[Key, bytes]
-Update: TypeAlias = Mapping[Key, bytes | None]
+type State = Mapping[Key, bytes]
+type Update = Mapping[Key, bytes | None]
 
 MODE = b"mode"
 REMOVED = b"/"

@@ -15,14 +15,14 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import attrs
 
 from .._common import describe_error
 from .scene import ERASURES, LAST, WRITES
 
-Contents: TypeAlias = tuple[str, ...]
+type Contents = tuple[str, ...]
 """The names of the values in a file, in order."""
 VALUES_SHOWN = 5
 REFUSALS = ("ENOENT", "EOPNOTSUPP", "ENOTSUP")

@@ -15,7 +15,7 @@ import os
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 from zlib import crc32
 
 import anyio
@@ -539,7 +539,7 @@ def _with_arbiters_filled(left: Mapping[str, BrickState]) -> dict[str, BrickStat
 RUNS_MAX = 2000
 """The maximum number of simulations to run while shrinking."""
 
-Fails: TypeAlias = Callable[[History], bool]
+type Fails = Callable[[History], bool]
 
 
 class TimedStep(NamedTuple):

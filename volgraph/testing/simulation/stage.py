@@ -10,7 +10,7 @@ from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from functools import partial
-from typing import Any, TypeAlias, cast
+from typing import Any, cast
 
 import anyio
 import anyio.abc
@@ -62,7 +62,7 @@ DISK_FAULTS = {
 }
 
 
-Factory: TypeAlias = Callable[[list[Translator]], Translator]
+type Factory = Callable[[list[Translator]], Translator]
 
 
 def validate_factory(factory: Factory | None, disks: str) -> None:

@@ -10,7 +10,7 @@ from contextlib import suppress
 from inspect import isawaitable
 from itertools import accumulate
 from types import NoneType
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 from volgraph.vfs.file import File
 from volgraph.volume import Volume
@@ -33,7 +33,7 @@ class Store(Protocol):
     async def get(self, key: str) -> bytes | None: ...
 
 
-MakesStore: TypeAlias = Callable[[list[Volume]], Store]
+type MakesStore = Callable[[list[Volume]], Store]
 
 
 class Files:

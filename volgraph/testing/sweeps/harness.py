@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Collection, Coroutine, Generato
 from contextlib import closing, contextmanager, suppress
 from functools import partial
 from types import coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from volgraph.graph import Graph, ParentUp, ReplyFuture, Seams, Translator, children_first
 from volgraph.graph.admin import Healable, SelfHealing, find_all, mirrors_in
@@ -33,7 +33,6 @@ from .snapshot import Rewind
 # If the leaves reply immediately, a fop is a plain function call, so thousands of schedules run in seconds. No other
 # module of the kit steps coroutines manually.
 
-R = TypeVar("R")
 
 REST_SECONDS = 10.0
 """Longer than a replicator's default post-op delay."""
@@ -55,7 +54,7 @@ class Unsupported(ValueError):
     """A sweep cannot judge this stack."""
 
 
-def run_inline(work: Coroutine[Any, Any, R], checkpoints: int = 0) -> R:
+def run_inline[R](work: Coroutine[Any, Any, R], checkpoints: int = 0) -> R:
     """Run a coroutine to completion and return its result. Raise `Suspended` if it suspends.
 
     It is resumed from up to `checkpoints` yields that wait for nothing.
@@ -116,7 +115,7 @@ class ManualClock(SimClock):
 
 
 @coroutine
-def _never() -> Generator[None, None, None]:
+def _never() -> Generator[None]:
     yield
 
 
@@ -127,7 +126,7 @@ class InlineTasks(Tasks):
         super().__init__()
         self._waiting: list[Coroutine[Any, Any, None]] = []
 
-    def start(self, work: Coroutine[Any, Any, R]) -> ReplyFuture[R]:
+    def start[R](self, work: Coroutine[Any, Any, R]) -> ReplyFuture[R]:
         future: ReplyFuture[R] = ReplyFuture()
         try:
             future.resolve(run_inline(work, CHECKPOINTS_MAX if has_event_loop() else 0))
@@ -195,7 +194,7 @@ def opened_inline(top: Translator, seams: Seams | None = None) -> Iterator[Graph
 
 # --- bricks and clients -----------------------------------------------------------------------------------------------
 
-Replicate = Callable[[Sequence[Translator]], Translator]
+type Replicate = Callable[[Sequence[Translator]], Translator]
 """A factory that creates the replicator under test over the given children."""
 HEAL_SECONDS = 60.0
 """The total time for which a healer may sleep."""

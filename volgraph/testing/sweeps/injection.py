@@ -13,7 +13,7 @@ import errno
 import itertools
 from collections.abc import Awaitable, Callable, Mapping
 from enum import Enum
-from typing import Any, ClassVar, Concatenate, Final, ParamSpec, TypeVar
+from typing import Any, ClassVar, Concatenate, Final
 
 import attrs
 
@@ -39,9 +39,6 @@ from volgraph.graph import (
 from volgraph.translators.storage.changelog import NO_COUNTERS
 
 from ..runtime.transcript import note
-
-R = TypeVar("R")
-P = ParamSpec("P")
 
 
 class Phase(Enum):
@@ -161,7 +158,7 @@ class Moment:
         return f"{self.child} {self.phase.value} {self.fop}: {self.fate}, {heard}"
 
 
-Decide = Callable[[Moment], Fate]
+type Decide = Callable[[Moment], Fate]
 
 
 @attrs.define(eq=False)
@@ -241,7 +238,7 @@ class FaultInjector(Translator):
     def features(self, inherited: Features) -> Features:
         return inherited.only("watches", "name_watches")
 
-    def relay(
+    def relay[**P, R](
         self, fop: Callable[Concatenate[Any, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
     ) -> Awaitable[R]:
         call: Any = args[0]
@@ -289,7 +286,7 @@ class FaultInjector(Translator):
         self._delayed.append((moment, act, ReplyFuture()))
         return self._delayed[-1][2]
 
-    async def _later(self, moment: Moment, answer: Awaitable[R]) -> R:
+    async def _later[R](self, moment: Moment, answer: Awaitable[R]) -> R:
         """Finish `relay` for a child that replies asynchronously."""
         lost = moment.fate.kind is FateKind.REPLY_LOST
         try:

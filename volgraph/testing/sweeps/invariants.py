@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import combinations
-from typing import Any, TypeAlias
+from typing import Any
 
 import attrs
 
@@ -18,11 +18,11 @@ from volgraph.translators.storage.memory import Item
 from ..payloads import ALPHABET, as_source, excerpts
 from .injection import Moment, Phase
 
-Image: TypeAlias = Mapping[str, Item]
-Marks: TypeAlias = Mapping[Gfid, Mapping[str, tuple[int, ...]]]
-Value: TypeAlias = bytes | None
+type Image = Mapping[str, Item]
+type Marks = Mapping[Gfid, Mapping[str, tuple[int, ...]]]
+type Value = bytes | None
 """What a reader sees of the change: the file's contents or the gfid at the name, or None if it does not exist."""
-Quorum: TypeAlias = Callable[[Collection[int]], bool]
+type Quorum = Callable[[Collection[int]], bool]
 """A predicate that says whether the children with the given indices form a quorum."""
 
 ARBITER_OFFSET = 1 << 30
@@ -146,7 +146,7 @@ class Trial:
         return len(set().union(*bad)) == len(self.children) > max(map(len, bad))
 
 
-Check: TypeAlias = Callable[[Trial], Iterator[str]]
+type Check = Callable[[Trial], Iterator[str]]
 
 
 def acked_is_kept(trial: Trial) -> Iterator[str]:

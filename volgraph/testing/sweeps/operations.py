@@ -35,9 +35,9 @@ NEW = b"XYZ" * 4
 NEW_OFFSET = HEAD + 10
 """The write overlaps the end of the file and extends it."""
 WRITTEN = OLD[:NEW_OFFSET] + NEW
-Prepare = Callable[[Translator], Coroutine[Any, Any, Fd]]
-Perform = Callable[[Translator, Fd], Coroutine[Any, Any, object]]
-Look = Callable[[Translator], Coroutine[Any, Any, Value]]
+type Prepare = Callable[[Translator], Coroutine[Any, Any, Fd]]
+type Perform = Callable[[Translator, Fd], Coroutine[Any, Any, object]]
+type Look = Callable[[Translator], Coroutine[Any, Any, Value]]
 
 
 @attrs.frozen

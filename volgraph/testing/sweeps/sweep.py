@@ -19,7 +19,7 @@ import re
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import attrs
 
@@ -48,15 +48,13 @@ from .operations import APPEND, WITH_SHORT_WRITES, WRITEV, Operation
 # --- fault schedules --------------------------------------------------------------------------------------------------
 # A schedule decides what a run does at each choice point: exhaustively, at random, or as given.
 
-C = TypeVar("C")
-
 
 class Runs(Protocol):
     def runs(self) -> Iterator[int]:
         """Yield the number of each run, from 0. The caller must complete a run before it requests the next."""
         ...
 
-    def choose(self, options: Sequence[C]) -> C:
+    def choose[C](self, options: Sequence[C]) -> C:
         """Return one of the options. The first option is the fault-free one."""
         ...
 
@@ -93,7 +91,7 @@ class Every:
             chosen, count = self._path.pop()
             self._path.append((chosen + 1, count))
 
-    def choose(self, options: Sequence[C]) -> C:
+    def choose[C](self, options: Sequence[C]) -> C:
         elsewhere = not self._faults and self._at % self._parts != self._part
         allowed = 1 if elsewhere or self._faults == self._faults_max else len(options)
         if self._at == len(self._path):
@@ -124,7 +122,7 @@ class Drawn:
             self._faults = 0
             yield number
 
-    def choose(self, options: Sequence[C]) -> C:
+    def choose[C](self, options: Sequence[C]) -> C:
         if len(options) == 1 or self._faults == self._faults_max or self._rng.random() >= self._likely:
             return options[0]
         self._faults += 1
@@ -143,7 +141,7 @@ class Given:
     def runs(self) -> Iterator[int]:
         yield 0
 
-    def choose(self, options: Sequence[C]) -> C:
+    def choose[C](self, options: Sequence[C]) -> C:
         chosen = self._choices.pop(0) if self._choices else options[0]
         for option in options:
             if chosen in (option, repr(option)):

@@ -7,7 +7,7 @@ import os
 import stat
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from functools import partial
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 import attrs
 
@@ -66,10 +66,6 @@ from .txn.change import note_failed_syncs
 from .txn.dir_write import EntryWriter
 from .txn.eager_lock import OpenTransactions
 from .txn.inode_write import WHOLE, DataWriter, Span, change_attributes, change_counters
-
-R = TypeVar("R")
-P = ParamSpec("P")
-T = TypeVar("T", Loc, Fd)
 
 
 class DefaultFops(ProtocolFops):
@@ -212,7 +208,9 @@ class DefaultFops(ProtocolFops):
 
     # --- one object, by location or by fd ----------------------------------------------------------------------------
 
-    async def read(self, fop: TargetFop[T, P, R], call: Call, target: T, *args: P.args, **_: P.kwargs) -> R:
+    async def read[T: (Loc, Fd), **P, R](
+        self, fop: TargetFop[T, P, R], call: Call, target: T, *args: P.args, **_: P.kwargs
+    ) -> R:
         afr = self._afr
         if isinstance(target, Fd):
             afr.files.refuse_lost(target)
@@ -224,7 +222,7 @@ class DefaultFops(ProtocolFops):
             call = attrs.evolve(call, attributes=True)
         return await read(afr, call, there, lambda child: getattr(child, fop.__name__)(call, there, *args), spread)
 
-    async def stat(self, call: Call, target: T) -> Attributes:
+    async def stat[T: (Loc, Fd)](self, call: Call, target: T) -> Attributes:
         afr = self._afr
         if call.xdata and FINAL_CTIME_KEY in call.xdata:
             await self._transactions.close_granted(target.gfid)
@@ -238,7 +236,7 @@ class DefaultFops(ProtocolFops):
             reply.xdata = with_agreed_drift(reply.xdata, await afr.fencing.fan_out(fop, call, target))
         return reply
 
-    async def setattr(self, call: Call, target: T, new: NewAttributes) -> Changed:
+    async def setattr[T: (Loc, Fd)](self, call: Call, target: T, new: NewAttributes) -> Changed:
         afr = self._afr
         if new.size is None:
             fop: Any = Translator.fsetattr if isinstance(target, Fd) else Translator.setattr
@@ -260,18 +258,22 @@ class DefaultFops(ProtocolFops):
         others = attrs.evolve(new, size=None)
         return resized if others.empty else await set_others(others)
 
-    def change_xattrs(
+    def change_xattrs[T: (Loc, Fd), **P, R](
         self, fop: TargetFop[T, P, R], call: Call, target: T, *args: P.args, **kwargs: P.kwargs
     ) -> Awaitable[R]:
         return change_attributes(self._afr, fop, call, target, *args, **kwargs)
 
-    def xattrop(self, call: Call, target: T, kind: XattropKind, values: Mapping[str, bytes]) -> Awaitable[Xattrs]:
+    def xattrop[T: (Loc, Fd)](
+        self, call: Call, target: T, kind: XattropKind, values: Mapping[str, bytes]
+    ) -> Awaitable[Xattrs]:
         return change_counters(self._afr, call, target, kind, values)
 
     def statfs(self, call: Call, loc: Loc) -> Awaitable[Space]:
         return least_space(self._afr, call, loc)
 
-    def lock(self, call: Call, target: T, request: Callable[..., Awaitable[R]], *args: Any) -> Awaitable[R]:
+    def lock[T: (Loc, Fd), R](
+        self, call: Call, target: T, request: Callable[..., Awaitable[R]], *args: Any
+    ) -> Awaitable[R]:
         return request(call, *args)
 
     # --- open files and directories ----------------------------------------------------------------------------------
@@ -348,7 +350,7 @@ class DefaultFops(ProtocolFops):
                 await self.fsync(call, fd, 0)
         return done.reply
 
-    def change_data(
+    def change_data[T: (Loc, Fd), **P, R](
         self, fop: TargetFop[T, P, R], call: Call, target: T, *args: P.args, **kwargs: P.kwargs
     ) -> Awaitable[R]:
         return self._data.change_whole(fop, call, target, *args, **kwargs)

@@ -12,7 +12,6 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import islice
-from typing import TypeAlias
 
 import attrs
 
@@ -58,7 +57,7 @@ log = get_logger("afr")
 LONG = 1000
 """The maximum number of journal entries that one xattrop may delete. More would stall the brick's other callers."""
 
-AppliedEntry: TypeAlias = tuple[MissedChange, Sequence[int]]
+type AppliedEntry = tuple[MissedChange, Sequence[int]]
 """A journal entry and the replicas it applies to."""
 
 

@@ -79,7 +79,7 @@ class Kind(IntEnum):
     ENTRY = 2
 
 
-Counters = tuple[int, int, int]
+type Counters = tuple[int, int, int]
 NONE: Counters = (0, 0, 0)
 
 
@@ -186,7 +186,7 @@ def is_ambiguous_name(replica: str) -> bool:
     return key == DEFAULT_DIRTY_KEY or replica.endswith(suffixes) or superblock.parse_key(key) is not None
 
 
-Journal = dict[bytes, dict[int, PreImage]]
+type Journal = dict[bytes, dict[int, PreImage]]
 """Pre-images by name and replica. The name `CONTENTS` stands for the contents of a file."""
 CONTENTS = b""
 NO_PRE_IMAGES: Mapping[bytes, PreImage] = {}

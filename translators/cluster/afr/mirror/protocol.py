@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from typing import Any, ClassVar, Concatenate, ParamSpec, Protocol, TypeAlias, TypeVar
+from typing import Any, ClassVar, Concatenate, Protocol
 
 from volgraph.graph import (
     Acknowledged,
@@ -43,11 +43,7 @@ from .fencing import Fencing
 from .heal.service import HealService
 from .replica_set import EagerLocks
 
-R = TypeVar("R")
-P = ParamSpec("P")
-T = TypeVar("T", Loc, Fd)
-
-TargetFop: TypeAlias = Callable[Concatenate[Any, Call, T, P], Awaitable[R]]
+type TargetFop[T: (Loc, Fd), **P, R] = Callable[Concatenate[Any, Call, T, P], Awaitable[R]]
 """A method of `Translator` whose first argument after the call is the object that it applies to."""
 
 
@@ -80,23 +76,31 @@ class ProtocolFops(Protocol):
 
     # --- one object, by location or by fd ----------------------------------------------------------------------------
 
-    def stat(self, call: Call, target: T) -> Awaitable[Attributes]: ...
-    def setattr(self, call: Call, target: T, new: NewAttributes) -> Awaitable[Changed]: ...
-    def xattrop(self, call: Call, target: T, kind: XattropKind, values: Mapping[str, bytes]) -> Awaitable[Xattrs]: ...
+    def stat[T: (Loc, Fd)](self, call: Call, target: T) -> Awaitable[Attributes]: ...
+    def setattr[T: (Loc, Fd)](self, call: Call, target: T, new: NewAttributes) -> Awaitable[Changed]: ...
+    def xattrop[T: (Loc, Fd)](
+        self, call: Call, target: T, kind: XattropKind, values: Mapping[str, bytes]
+    ) -> Awaitable[Xattrs]: ...
     def statfs(self, call: Call, loc: Loc) -> Awaitable[Space]: ...
 
-    def read(self, fop: TargetFop[T, P, R], call: Call, target: T, *args: P.args, **_: P.kwargs) -> Awaitable[R]:
+    def read[T: (Loc, Fd), **P, R](
+        self, fop: TargetFop[T, P, R], call: Call, target: T, *args: P.args, **_: P.kwargs
+    ) -> Awaitable[R]:
         """Call a fop that changes nothing on one current copy."""
 
-    def change_data(self, fop: TargetFop[T, P, R], call: Call, target: T, *args: P.args, **_: P.kwargs) -> Awaitable[R]:
+    def change_data[T: (Loc, Fd), **P, R](
+        self, fop: TargetFop[T, P, R], call: Call, target: T, *args: P.args, **_: P.kwargs
+    ) -> Awaitable[R]:
         """Apply a fop that may touch any byte of a file."""
 
-    def change_xattrs(
+    def change_xattrs[T: (Loc, Fd), **P, R](
         self, fop: TargetFop[T, P, R], call: Call, target: T, *args: P.args, **_: P.kwargs
     ) -> Awaitable[R]:
         """Apply a fop that sets or removes extended attributes."""
 
-    def lock(self, call: Call, target: T, request: Callable[..., Awaitable[R]], *args: Any) -> Awaitable[R]:
+    def lock[T: (Loc, Fd), R](
+        self, call: Call, target: T, request: Callable[..., Awaitable[R]], *args: Any
+    ) -> Awaitable[R]:
         """Carry out a caller's lock request on `target`. The mirror does that in `request(call, *args)`."""
 
 

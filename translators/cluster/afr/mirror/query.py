@@ -133,7 +133,7 @@ async def nothing_is_pending(afr: ReplicaSet) -> bool:
 
 async def read_counters(
     afr: ReplicaSet, gfids: Sequence[Gfid], on: Collection[int] | None = None
-) -> AsyncGenerator[tuple[Gfid, Mapping[int, Copy], Mapping[int, OSError]], None]:
+) -> AsyncGenerator[tuple[Gfid, Mapping[int, Copy], Mapping[int, OSError]]]:
     """Query many objects in batches, and yield each that has changelog counters or may have some.
 
     With it come its copies, and the errors of the replicas whose counters are unknown. `on` selects the replicas to
@@ -163,7 +163,7 @@ def _is_dispensable(afr: ReplicaSet, replica: int, error: OSError, copies: Mappi
 
 async def copies_with_counters(
     afr: ReplicaSet, gfids: Sequence[Gfid]
-) -> AsyncGenerator[tuple[Gfid, Mapping[int, Copy]], None]:
+) -> AsyncGenerator[tuple[Gfid, Mapping[int, Copy]]]:
     """Like `read_counters`, but raise an error if a replica's counters are unknown."""
     async with aclosing(read_counters(afr, gfids)) as objects:
         async for gfid, copies, unknown in objects:

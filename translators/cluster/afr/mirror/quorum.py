@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from attrs import define, frozen
 
@@ -15,8 +15,6 @@ from volgraph.graph.xdata import DRIFT_KEY
 
 from .changelog import NO_REPLICAS, Changelog, Kind
 from .report import on_replicas
-
-R = TypeVar("R")
 
 CONTENTS_OF_FILE = (Kind.DATA, Kind.METADATA)
 CONTENTS_OF_DIRECTORY = (Kind.ENTRY, Kind.METADATA)

@@ -14,7 +14,7 @@ import errno
 import itertools
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import product
-from typing import NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import NamedTuple, Protocol
 
 import attrs
 from attrs import define, field
@@ -33,8 +33,6 @@ from .members import Members
 from .quorum import Copy, Quorum, combined_error, contents_of, file_arbiters, is_unsettled, readable, unblamed
 from .resizing import Standing, standing
 from .unsynced import UnsyncedWrites
-
-R = TypeVar("R")
 
 HEALER_PID = -6
 """The pid by which a brick recognizes a healer."""
@@ -341,7 +339,7 @@ class Replicas:
         """The names of all replicas, with those missing from the spec last."""
         return [self.name_of(copy) for copy in range(len(self.keys.pending))]
 
-    def quorum_reply(self, outcomes: Sequence[Outcome[R]]) -> R:
+    def quorum_reply[R](self, outcomes: Sequence[Outcome[R]]) -> R:
         """Return the first successful reply if a quorum succeeded; otherwise raise the combined error."""
         replies = {self.index[o.child]: o.value for o in outcomes if o.value is not None}
         if not self.quorum.met(replies):
@@ -675,7 +673,7 @@ def _blames_all(copy: Copy, others: Collection[int], kinds: Sequence[Kind]) -> b
 #
 # A client that starts with one of two local disks also adopts the blame it finds there (`remember_blamed_copy`).
 
-Need: TypeAlias = tuple[int, frozenset[int]]
+type Need = tuple[int, frozenset[int]]
 """An outdated replica, and the replicas that have all the changes it missed."""
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TypeVar
 
 DAMAGED_ON = "damaged on the disk of"
 """The prefix of the reason for an object that a replica's file system cannot read."""
@@ -12,10 +11,7 @@ NOWHERE_WHOLE = "no replica has the whole file"
 """The reason for a split-brain in which only partial copies of a file are left."""
 
 
-E = TypeVar("E", bound=Exception)
-
-
-def on_replicas(error: E, errors: Iterable[tuple[str, int | None]]) -> E:
+def on_replicas[E: Exception](error: E, errors: Iterable[tuple[str, int | None]]) -> E:
     """Attach the replica names and errnos that caused an error, for `HealItem.errors`. Return the error."""
     error.replica_errors = tuple((name, code) for name, code in errors if code)  # type: ignore[attr-defined]
     return error

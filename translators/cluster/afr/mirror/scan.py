@@ -104,9 +104,9 @@ async def path_of_directory(afr: ReplicaSet, directory: Gfid) -> bytes:
 
 # --- tree walk --------------------------------------------------------------------------------------------------------
 
-Children = Sequence[Translator] | Callable[[], Sequence[Translator]]
+type Children = Sequence[Translator] | Callable[[], Sequence[Translator]]
 """The children to walk. A function is called for each directory, so that the walk follows membership changes."""
-Skips = Callable[[Translator, OSError], bool]
+type Skips = Callable[[Translator, OSError], bool]
 """Decides whether a walk continues although a child has failed to list a directory."""
 
 

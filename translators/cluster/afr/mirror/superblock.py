@@ -16,7 +16,7 @@ import struct
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from enum import IntEnum
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 from attrs import field, frozen
 
@@ -26,8 +26,6 @@ from volgraph.translators.common.incarnation import INCARNATION_BYTES
 from volgraph.translators.storage.changelog import AFR_PREFIX, GENERATION_SUFFIX, ID_SUFFIX
 from volgraph.translators.storage.changelog import ID_BYTES as ID_BYTES
 from volgraph.translators.storage.strict_mode import ModeMarker
-
-T = TypeVar("T")
 
 NO_ID = bytes(ID_BYTES)
 """The placeholder for a missing UUID."""
@@ -154,7 +152,7 @@ class MemberOrder:
             return identity
         return Identity(identity.own, tuple(map(identity.at, self.positions)))
 
-    def in_stored_order(self, each: Sequence[T]) -> tuple[T, ...]:
+    def in_stored_order[T](self, each: Sequence[T]) -> tuple[T, ...]:
         """Reorder per-replica values from spec order."""
         if not self.positions:
             return tuple(each)
@@ -171,7 +169,7 @@ class MemberOrder:
 #
 # Every run ever written remains true, so clients need no lock: at worst one shortens another's run.
 
-SoloRuns: TypeAlias = Mapping[bytes, tuple[int, int]]
+type SoloRuns = Mapping[bytes, tuple[int, int]]
 """The first and last generation of each run, by the UUID prefix of the offline replica."""
 _RUN = struct.Struct(f">{PREFIX_BYTES}sQQ")
 
@@ -228,7 +226,7 @@ def _encode_predecessors(ids: Iterable[bytes]) -> bytes:
 # itself have been restored from a backup, in which case the disk has writes that the volume never saw. A generation
 # higher than the tombstone's reveals this.
 
-Tombstones: TypeAlias = Mapping[bytes, int]
+type Tombstones = Mapping[bytes, int]
 """Generations by UUID prefix, newest last."""
 TOMBSTONES_MAX = 8
 """The maximum number of tombstones. The oldest are dropped first."""
@@ -380,7 +378,7 @@ class History:
 # --- conflict copies --------------------------------------------------------------------------------------------------
 # Each item is stored as the directory's gfid, the length of the name, and the name.
 
-ConflictCopy: TypeAlias = tuple[Gfid, bytes]
+type ConflictCopy = tuple[Gfid, bytes]
 """A directory, and the name of a conflict copy in it."""
 EVERY = b""
 """A wildcard name for all conflict copies in a directory, which then has to be listed in full."""

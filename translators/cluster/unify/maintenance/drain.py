@@ -681,7 +681,7 @@ class Migrator:
         if first_error is not None:
             raise first_error
 
-    async def _files(self) -> AsyncGenerator[File | Unmoved, None]:
+    async def _files(self) -> AsyncGenerator[File | Unmoved]:
         """Yield the child's files, and a `Unmoved` for each entry that disagrees with the namespace."""
         members, call, todo = self.members, self.members.own_call(), [(ROOT_GFID, b"/")]
         self._listed.clear()

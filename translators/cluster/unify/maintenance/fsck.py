@@ -106,9 +106,9 @@ WALKS_MAX = 4
 """Maximum number of walks. A walk is repeated after it moved directories, but clients may keep renaming them."""
 FOUND_ONCE = ("adopted", "empty")
 """The kinds of findings that a repeated walk would not produce again."""
-Spares = Callable[[Gfid, Loc], Awaitable[Mapping[str, Iatt]]]
+type Spares = Callable[[Gfid, Loc], Awaitable[Mapping[str, Iatt]]]
 """Returns the replicas that a mirror above has of a lost file, keyed by the xattrs that would blame them."""
-Visit = Callable[[Gfid, bytes], Awaitable[list[tuple[Gfid, bytes]]]]
+type Visit = Callable[[Gfid, bytes], Awaitable[list[tuple[Gfid, bytes]]]]
 """Visits a directory, given by gfid and path, and returns its subdirectories."""
 
 NOT_MOVED = "the disk still has it under its old name; if the disk is full, free some space on it"

@@ -11,7 +11,7 @@ import math
 import os
 from collections.abc import Awaitable, Callable, Generator
 from functools import partial
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 import anyio
 from attrs import define, field
@@ -26,7 +26,6 @@ from .diagnose import HUNG, brick_at
 
 # --- worker threads ---------------------------------------------------------------------------------------------------
 
-R = TypeVar("R")
 
 WAITING_MAX = 1 << 14
 """The maximum number of outstanding calls."""
@@ -35,7 +34,7 @@ GRACE_SECONDS = 0.02
 
 
 @define(eq=False)
-class Deferred(Generic[R]):
+class Deferred[R]:
     """The rest of a call that must not occupy the worker thread. `Worker` replies with the outcome of `start`.
 
     The event loop calls `start` even if the call was abandoned, so that it can release what it holds.
@@ -73,12 +72,12 @@ class Worker:
     _begun: ReplyFuture[None] = field(init=False, factory=ReplyFuture)
     _idle: ReplyFuture[None] = field(init=False, factory=ReplyFuture)
 
-    def run(self, call: Callable[..., R], *args: object) -> ReplyFuture[R] | ReadyReply[R]:
+    def run[R](self, call: Callable[..., R], *args: object) -> ReplyFuture[R] | ReadyReply[R]:
         """Run a call, unless `give_up` is called before it starts. Raises EAGAIN if the queue is full."""
         self.check_capacity()
         return self.run_anyway(self._run_in_epoch, self.epoch, call, args)
 
-    def run_anyway(self, call: Callable[..., R], *args: object) -> ReplyFuture[R] | ReadyReply[R]:
+    def run_anyway[R](self, call: Callable[..., R], *args: object) -> ReplyFuture[R] | ReadyReply[R]:
         """Run a call even if `give_up` is called first. Use this for calls that release a resource."""
         result = self.blocking.run(call, *args)
         if not isinstance(result, ReplyFuture):  # a seam without threads has already run the call
@@ -145,7 +144,7 @@ class Worker:
         if self.background is not None:
             self.background.close()
 
-    def _run_in_epoch(self, epoch: int, call: Callable[..., R], args: tuple[object, ...]) -> R:
+    def _run_in_epoch[R](self, epoch: int, call: Callable[..., R], args: tuple[object, ...]) -> R:
         self.check(epoch)
         return call(*args)
 

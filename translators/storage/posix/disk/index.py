@@ -12,7 +12,6 @@ import struct
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import cache, lru_cache, partial
-from typing import TypeAlias
 
 from attrs import define, field
 
@@ -192,7 +191,7 @@ def _entry(index: str, gfid: Gfid) -> bytes:
 # --- planning counter updates -----------------------------------------------------------------------------------------
 # Pure functions that compute the effect of an xattr update on an object's changelog counters.
 
-Pairs: TypeAlias = tuple[tuple[str, bytes], ...]
+type Pairs = tuple[tuple[str, bytes], ...]
 
 
 @define(eq=False)

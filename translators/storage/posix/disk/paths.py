@@ -7,7 +7,6 @@ import os
 import stat as mode_bits
 from collections.abc import Callable
 from functools import lru_cache
-from typing import TypeAlias
 
 from attrs import define
 
@@ -15,7 +14,7 @@ from volgraph.graph import ROOT_GFID, Gfid, Iatt, fail, host
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators.storage.base import RESERVED_IN_ROOT
 
-Place: TypeAlias = tuple[Gfid, bytes]
+type Place = tuple[Gfid, bytes]
 """A directory entry as the volume sees it: the parent's gfid and one path component."""
 
 NOWHERE: Place = (ROOT_GFID, RESERVED_IN_ROOT)
@@ -27,7 +26,7 @@ READ_DIRECTORY = os.O_RDONLY | host.O_DIRECTORY | host.O_NOFOLLOW
 READ_FILE = os.O_RDONLY | host.O_NOFOLLOW | host.O_NONBLOCK
 """The flags for opening a file. Even after a type check, the name may be a fifo by now, whose open would block."""
 
-Where: TypeAlias = bytes | int
+type Where = bytes | int
 """The target of an xattr call: an open descriptor, or a path from `where`."""
 
 

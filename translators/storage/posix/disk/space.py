@@ -11,7 +11,6 @@ import math
 import os
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TypeVar
 
 from attrs import define, field
 
@@ -31,7 +30,6 @@ log = get_logger("posix")
 # New counters may use only the first half. The rest is for clearing counters, which may also need a block but frees
 # space overall.
 
-R = TypeVar("R")
 
 FILE = b"volgraph.spare-room"
 BYTES_MAX = 64 << 20
@@ -71,7 +69,7 @@ class Ballast:
                 self._resize(self._wanted)
             self.short = self.short and self.held < self._wanted
 
-    def lend(self, change: Callable[[], R], is_new: bool = False) -> R:
+    def lend[R](self, change: Callable[[], R], is_new: bool = False) -> R:
         """Run `change`, releasing ballast and retrying while the disk is full.
 
         `is_new` marks a counter that must be cleared later, or a new object. They may use only half of the ballast.

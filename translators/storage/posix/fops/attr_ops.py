@@ -7,7 +7,6 @@ import os
 import stat as mode_bits
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import TypeVar
 
 from attrs import define
 
@@ -48,8 +47,7 @@ log = get_logger("posix")
 
 # --- size and allocation ----------------------------------------------------------------------------------------------
 
-R = TypeVar("R")
-Span = tuple[int, int]
+type Span = tuple[int, int]
 """The start and the end of the range that a fop changes."""
 
 
@@ -145,13 +143,15 @@ class SpaceFops:
                 return self._inline(call, slot, span, _changed, self.node.brick, slot, call.attributes, change, *args)
             return self._on_thread(call, slot, span, _changed, self.node.brick, slot, call.attributes, change, *args)
 
-    def _inline(self, call: Call, slot: OpenFile, span: Span, change: Callable[..., R], *args: object) -> ReadyReply[R]:
+    def _inline[R](
+        self, call: Call, slot: OpenFile, span: Span, change: Callable[..., R], *args: object
+    ) -> ReadyReply[R]:
         """Run `change(descriptor, ...)` and stamp the file."""
         brick = self.node.brick
         with brick.stamps.writing(call, slot.gfid, slot.fd), brick.watches.changing(slot.gfid, slot.fd, *span):
             return ReadyReply(change(slot.fd, *args))
 
-    def _on_thread(
+    def _on_thread[R](
         self,
         call: Call,
         slot: OpenFile,

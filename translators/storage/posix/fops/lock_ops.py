@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from threading import get_ident
-from typing import Any, TypeVar
+from typing import Any
 
 from attrs import define, field
 
@@ -103,8 +103,6 @@ class LockFops:
 # With `io-mode worker`, every fop runs on the brick's worker thread and replies asynchronously. For a lock fop the
 # thread only checks that the object exists.
 
-R = TypeVar("R")
-
 
 @define(eq=False)
 class WorkerDispatch:
@@ -115,7 +113,7 @@ class WorkerDispatch:
     _thread: int = field(init=False, default=0, repr=False)
     """The ident of the worker thread, once it has run a fop. An override that runs there may call further fops."""
 
-    def dispatch(self, fop: Callable[..., Awaitable[R]], /, *args: Any, **kwargs: Any) -> Awaitable[R]:
+    def dispatch[R](self, fop: Callable[..., Awaitable[R]], /, *args: Any, **kwargs: Any) -> Awaitable[R]:
         if get_ident() == self._thread and self.node.syncs_on_worker:
             return self.inner(fop, *args, **kwargs)
         return self._submit(fop.__name__, self._complete, fop, args, kwargs)
@@ -131,18 +129,20 @@ class WorkerDispatch:
     def _complete(self, fop: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         return result_of(self._call(self.inner, (fop, *args), kwargs))
 
-    def run_override(self, name: str, fop: Callable[..., Awaitable[R]], /, *args: Any, **kwargs: Any) -> Awaitable[R]:
+    def run_override[R](
+        self, name: str, fop: Callable[..., Awaitable[R]], /, *args: Any, **kwargs: Any
+    ) -> Awaitable[R]:
         """Call a subclass's method on the worker thread, and await what it returns on the event loop."""
         if get_ident() == self._thread:
             return fop(*args, **kwargs)
         return _await_result(self._submit(name, self._call, fop, args, kwargs))
 
-    def _call(self, function: Callable[..., R], args: tuple[Any, ...], kwargs: dict[str, Any]) -> R:
+    def _call[R](self, function: Callable[..., R], args: tuple[Any, ...], kwargs: dict[str, Any]) -> R:
         self._thread = get_ident()
         return function(*args, **kwargs)
 
 
-async def _await_result(call: Awaitable[Awaitable[R]]) -> R:
+async def _await_result[R](call: Awaitable[Awaitable[R]]) -> R:
     return await (await call)
 
 
@@ -190,7 +190,7 @@ class WorkerLockFops(LockFops):
     ) -> Awaitable[Acknowledged]:
         return self.entrylk(call, domain, fd, name, command, type)
 
-    def _with_object(
+    def _with_object[R](
         self, call: Call, target: Loc | Fd, may_be_absent: bool, act: Callable[[Gfid], ReadyReply[R] | ReplyFuture[R]]
     ) -> ReadyReply[R] | ReplyFuture[R]:
         """Call `act` with the object's gfid once the worker thread has resolved it.

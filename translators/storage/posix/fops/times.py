@@ -11,7 +11,7 @@ import errno
 import os
 import struct
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import attrs
 from attrs import define, field, frozen
@@ -212,7 +212,6 @@ def _iatt_fields(cls: type) -> tuple[str, ...]:
 
 # --- fop wrappers that update and return timestamps -------------------------------------------------------------------
 
-R = TypeVar("R")
 
 _NO_TIMES_ERRNOS = frozenset((errno.ENODATA, errno.EOPNOTSUPP, errno.EPERM, errno.EACCES))
 
@@ -256,7 +255,7 @@ class ClientTimes:
         """Return the attributes as callers see them, with any client timestamps applied."""
         return iatt if self._times is None else self._times.shown(iatt)
 
-    def _run(self, fop: Callable[..., Awaitable[R]], /, *all_args: Any, **kwargs: Any) -> Any:
+    def _run[R](self, fop: Callable[..., Awaitable[R]], /, *all_args: Any, **kwargs: Any) -> Any:
         brick, name, call, args = self.node.brick, fop.__name__, all_args[0], all_args[1:]
         if brick is not self._times_brick:
             self._times, self._times_brick = TimestampStore.of_brick(brick), brick
@@ -269,7 +268,7 @@ class ClientTimes:
             return ReadyReply(self._finish(times, name, call, args, objects, answer.value))
         return self.node.then(answer, lambda reply: ReadyReply(self._finish(times, name, call, args, objects, reply)))
 
-    def _finish(
+    def _finish[R](
         self, times: TimestampStore, name: str, call: Call, args: tuple[Any, ...], objects: list[Gfid], reply: R
     ) -> R:
         """Update the timestamps after a fop, and put them into its reply."""

@@ -18,7 +18,7 @@ from volgraph.translators.storage.memory import MemoryStore
 
 pytestmark = pytest.mark.anyio
 
-Names = dict[str, str]
+type Names = dict[str, str]
 
 
 async def populate(bench: Bench) -> Names:

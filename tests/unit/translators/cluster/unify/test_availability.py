@@ -28,7 +28,7 @@ from volgraph.translators.storage.memory import Memory
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
-Step = Callable[[Bench], Awaitable[object]]
+type Step = Callable[[Bench], Awaitable[object]]
 
 
 async def populate(bench: Bench) -> None:

@@ -74,7 +74,7 @@ async def move_then_remove(bench: Bench) -> None:
     await bench.unlink("g")
 
 
-Step = Callable[[Bench], Awaitable[object]]
+type Step = Callable[[Bench], Awaitable[object]]
 CHANGES: dict[str, tuple[Step, dict[str, object]]] = {
     "nothing": (all_paths, POPULATED_TREE),
     "rm": (lambda bench: bench.unlink("on1"), tree_except("on1")),

@@ -22,7 +22,7 @@ from volgraph.translators.storage.memory import Memory, MemoryStore
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
-Gates = dict[str, FaultyBrick]
+type Gates = dict[str, FaultyBrick]
 
 
 def brick(name: str, children: Gates) -> FaultyBrick:

@@ -9,7 +9,7 @@ offsets = st.one_of(
     st.integers(0, 4 * PAGE),
     st.sampled_from([0, 1, PAGE - 1, PAGE, PAGE + 1, 2 * PAGE, 3 * PAGE]),
 )
-Step = tuple[str, int, int]
+type Step = tuple[str, int, int]
 steps = st.one_of(
     st.tuples(st.just("write"), offsets, offsets),
     st.tuples(st.just("resize"), offsets, st.just(0)),

@@ -4,7 +4,7 @@ import errno
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -30,7 +30,6 @@ from volgraph.translators.common.missed_changes import (
 
 pytestmark = pytest.mark.anyio
 
-R = TypeVar("R")
 
 KEY_B, KEY_C = "trusted.afr.mirror-b", "trusted.afr.mirror-c"
 B, C = replica_tag(KEY_B), replica_tag(KEY_C)
@@ -123,7 +122,7 @@ class FullDisk(InterceptingDisk):
 
     code = 0
 
-    def intercept(self, name: str, call: Callable[..., R], args: tuple[Any, ...], kwargs: dict[str, Any]) -> R:
+    def intercept[R](self, name: str, call: Callable[..., R], args: tuple[Any, ...], kwargs: dict[str, Any]) -> R:
         if self.code and name in ("symlink", "mkdir"):
             raise OSError(self.code, os.strerror(self.code))
         return super().intercept(name, call, args, kwargs)

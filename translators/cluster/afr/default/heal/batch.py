@@ -299,7 +299,7 @@ def _blaming_sources(file: SmallFile) -> list[int]:
     return [child for child in file.need.sources if file.healing.copies[child].record.accuses]
 
 
-SendStep = Callable[[SmallFile, Answers[Any]], object]
+type SendStep = Callable[[SmallFile, Answers[Any]], object]
 """Sends the requests of one step for one file."""
 
 

@@ -17,7 +17,7 @@ import math
 import os
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from attrs import define, field
 
@@ -97,9 +97,6 @@ from ..state import DefaultMirror
 from .run import Run
 
 log = get_logger("afr")
-
-R = TypeVar("R")
-P = ParamSpec("P")
 
 
 class HealDeferred(NotHealed):
@@ -763,14 +760,16 @@ class HealContext:
 
     # --- fops on several copies --------------------------------------------------------------------------------------
 
-    async def on_each(
+    async def on_each[**P, R](
         self, children: Iterable[int], fop: Fop[P, R], *args: P.args, **kwargs: P.kwargs
     ) -> dict[int, Outcome[R]]:
         """Call a fop on these children, and return the outcomes by child index."""
         outcomes = await fan_out([self.child(number) for number in sorted(children)], fop, *args, **kwargs)
         return {self.afr.replicas.index[outcome.child]: outcome for outcome in outcomes}
 
-    async def done_on(self, children: Iterable[int], fop: Fop[P, R], *args: P.args, **kwargs: P.kwargs) -> set[int]:
+    async def done_on[**P, R](
+        self, children: Iterable[int], fop: Fop[P, R], *args: P.args, **kwargs: P.kwargs
+    ) -> set[int]:
         """Call a fop on these children, and return those on which it succeeded."""
         outcomes = await self.on_each(children, fop, *args, **kwargs)
         return {number for number, outcome in outcomes.items() if outcome.ok}

@@ -11,7 +11,7 @@ import math
 import os
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Set
 from functools import partial
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 import anyio
 from attrs import define, field
@@ -95,7 +95,6 @@ from .sources import (
 #   lists the file.
 # - A heal that is cancelled while overwriting an old version finishes the file, if that takes only a few seconds.
 
-R = TypeVar("R")
 
 log = get_logger("afr")
 
@@ -116,7 +115,7 @@ def require_time(healing: HealContext, judged: Direction) -> None:
         raise HealDeferred("the file is large, and this process may exit before its heal ends")
 
 
-async def run_shielded(afr: DefaultMirror, heal: Coroutine[Any, Any, R], seconds_left: Callable[[], float]) -> R:
+async def run_shielded[R](afr: DefaultMirror, heal: Coroutine[Any, Any, R], seconds_left: Callable[[], float]) -> R:
     """Run a heal. If the caller is cancelled, finish it anyway if that takes at most `EXIT_DELAY_SECONDS`."""
     if not has_event_loop():
         return await heal
@@ -145,7 +144,6 @@ async def run_shielded(afr: DefaultMirror, heal: Coroutine[Any, Any, R], seconds
 
 # --- data and metadata heal -------------------------------------------------------------------------------------------
 
-P = ParamSpec("P")
 
 LOCKED_SECONDS = 0.05
 """How long the heal of a large file holds the lock before it lets waiting clients write, plus one block."""
@@ -757,7 +755,7 @@ class DataCopier:
         if child in self.sinks and capability and capability == healing.xattrs[self.source].get(CAPABILITY):
             await self._on_each([child], Translator.setxattr, healing.call, healing.loc, {CAPABILITY: capability})
 
-    async def _on_each(
+    async def _on_each[**P, R](
         self, children: Collection[int], fop: Fop[P, R], *args: P.args, **kwargs: P.kwargs
     ) -> dict[int, Outcome[R]]:
         outcomes = await self.healing.on_each(children, fop, *args, **kwargs)

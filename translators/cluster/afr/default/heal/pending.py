@@ -145,7 +145,7 @@ async def damaged_names(afr: DefaultMirror, directories: Sequence[Gfid]) -> dict
 
 # --- backlog statistics -----------------------------------------------------------------------------------------------
 
-CopiesCache = WaitingCache[Mapping[int, Copy]]
+type CopiesCache = WaitingCache[Mapping[int, Copy]]
 
 LOCKED_MAX = 32
 """Maximum number of objects on servers that are locked briefly to check for dirty flags of dead clients."""

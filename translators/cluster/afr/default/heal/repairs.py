@@ -10,7 +10,6 @@ from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from functools import partial
 from itertools import product
-from typing import TypeVar
 
 from attrs import define, field
 
@@ -42,7 +41,6 @@ from .sources import detect_restored_counters, examine_contents, mark_verified
 
 log = get_logger("afr")
 
-R = TypeVar("R")
 
 PLACING_ROUNDS = 3
 """How many times a waiting caller heals the ancestors of an object whose location differs between replicas."""
@@ -181,7 +179,7 @@ class CallerRepairs:
                 return
         self.afr.healer.wake()
 
-    async def _retry_with_online(self, work: Callable[[], Awaitable[R]]) -> R:
+    async def _retry_with_online[R](self, work: Callable[[], Awaitable[R]]) -> R:
         """Run `work` for a waiting caller, and retry without any replica that goes offline or loses the object.
 
         The caller would not have noticed had the replica gone earlier. Raises EBUSY if the work has to wait.

@@ -211,7 +211,7 @@ def _size_of_entry(iatt: Iatt | None) -> int:
     return max(iatt.size, OBJECT_BYTES) if is_small_file(iatt) else OBJECT_BYTES
 
 
-Heal = Callable[[Callable[[], None]], Awaitable[None]]
+type Heal = Callable[[Callable[[], None]], Awaitable[None]]
 """Heals one object. It calls its argument when it begins to sync."""
 
 

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TypeAlias
 
 from volgraph.graph import Entry, Fd, Gfid, Loc, LookedUp, Outcome, Translator
 from volgraph.graph.errors import DAMAGED
@@ -42,11 +41,11 @@ EARLY_NAMES_MAX = 1000
 LOCAL_PAGE_BYTES = 8 << 10
 """A local brick may never suspend, so the clients in this process run only between pages."""
 
-Listings: TypeAlias = Mapping[int, list[Entry]]
+type Listings = Mapping[int, list[Entry]]
 """By child, the entries that a heal has to judge. A child without an item has yet to be listed."""
-Names: TypeAlias = dict[bytes, dict[int, int]]
+type Names = dict[bytes, dict[int, int]]
 """Names to heal. Each has, by child, the file type of an entry that a listing could not judge."""
-Repair: TypeAlias = Callable[[Listings], Awaitable[None]]
+type Repair = Callable[[Listings], Awaitable[None]]
 """Heals some entries without clearing any blame."""
 
 

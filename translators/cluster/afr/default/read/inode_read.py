@@ -9,7 +9,6 @@ from __future__ import annotations
 import errno
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence, Set
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import TypeVar
 
 import attrs
 
@@ -192,7 +191,6 @@ def _may_change(inspection: Inspection) -> bool:
 
 # --- reading with failover --------------------------------------------------------------------------------------------
 
-R = TypeVar("R")
 
 REQUEST_ERRNOS = frozenset(
     (errno.ENODATA, errno.EINVAL, errno.EACCES, errno.EPERM, errno.ENOTDIR, errno.EISDIR, errno.ENXIO, errno.EOPNOTSUPP)
@@ -205,7 +203,7 @@ async def good_copies(afr: DefaultMirror, call: Call, gfid: Gfid) -> frozenset[i
     return await (quorum_copies if afr.strict_reads else readable_copies)(afr, call, gfid)
 
 
-async def read(
+async def read[R](
     afr: DefaultMirror, call: Call, target: Loc | Fd, ask: Callable[[Translator], Awaitable[R]], spread: bool = False
 ) -> R:
     """Call `ask` on one good copy of `target`, and on the next if that fails. For `spread`, see `ReadChoice.of`."""
@@ -255,7 +253,7 @@ async def read_shared_file(afr: DefaultMirror, call: Call, fd: Fd, size: int, of
     raise ReplicasDiffer(f"{afr.name}: the good copies of {fd.gfid.text} keep changing")
 
 
-async def _read_strictly(
+async def _read_strictly[R](
     afr: DefaultMirror, call: Call, target: Loc | Fd, ask: Callable[[Translator], Awaitable[R]], spread: bool
 ) -> R:
     """Read from a copy that a quorum agrees on.
@@ -286,7 +284,7 @@ async def _read_strictly(
     return await _read_strictly(afr, call, target, ask, spread)
 
 
-async def _read_with_failover(
+async def _read_with_failover[R](
     afr: DefaultMirror, copies: Sequence[int], ask: Callable[[Translator], Awaitable[R]], error: OSError
 ) -> R:
     """Return the reply of the first of these good copies that can serve the request.

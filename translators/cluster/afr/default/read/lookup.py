@@ -10,7 +10,6 @@ import errno
 import math
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
-from typing import TypeVar
 
 import attrs
 from attrs import frozen
@@ -421,7 +420,6 @@ async def _may_have_other_name(afr: DefaultMirror, gfid: Gfid, children: Collect
 
 # --- lookup -----------------------------------------------------------------------------------------------------------
 
-T = TypeVar("T", Loc, Fd)
 
 QUERIES_MAX = 1000
 """A reader's budget for judging one entry, enough for a removed tree of about 300 files. Then the entry is healed."""
@@ -429,7 +427,7 @@ RESTARTS_MAX = 3
 """How often a lookup starts over because an object or a replica went away while the entry was being judged."""
 
 
-async def object_at(afr: DefaultMirror, call: Call, target: T) -> T:
+async def object_at[T: (Loc, Fd)](afr: DefaultMirror, call: Call, target: T) -> T:
     """Resolve a location that has only a name to a gfid.
 
     All children are then sent that gfid, so they act on the same object even if they have different objects at the

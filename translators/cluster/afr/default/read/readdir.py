@@ -53,10 +53,10 @@ log = get_logger("afr")
 ENTRY_BYTES = 24
 """How much of the caller's size limit an entry uses, excluding its name."""
 
-Ask = Callable[[Translator, int], Awaitable[Entries]]
+type Ask = Callable[[Translator, int], Awaitable[Entries]]
 """Asks a child for the entries after an offset."""
 
-Compare = Callable[["JoinedListing", Sequence[Entry]], Awaitable[None]]
+type Compare = Callable[["JoinedListing", Sequence[Entry]], Awaitable[None]]
 """Compares the first replica's entries with those of the other replicas."""
 
 

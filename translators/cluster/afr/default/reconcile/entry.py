@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from enum import Enum, auto
-from typing import Any, Generic, TypeAlias, TypeVar
+from typing import Any
 
 from attrs import define, field, frozen
 
@@ -35,8 +35,7 @@ from volgraph.translators.common.missed_changes import LACKED, NOTHING, UNKNOWN,
 
 from ..rules import vote_on_name
 
-T = TypeVar("T")
-Objects: TypeAlias = Mapping[int, Iatt]
+type Objects = Mapping[int, Iatt]
 """The object that each replica has at one name."""
 
 # --- plans ------------------------------------------------------------------------------------------------------------
@@ -118,7 +117,7 @@ class Split:
     """A message that says why the policy could not choose, if there is one."""
 
 
-EntryPlan: TypeAlias = Keep | Absent | Split
+type EntryPlan = Keep | Absent | Split
 
 
 # --- what is known in advance -----------------------------------------------------------------------------------------
@@ -283,7 +282,7 @@ class JournalIndex:
 # Queries that compare equal share one cached answer.
 
 
-class Query(Generic[T]):
+class Query[T]:
     """A fact about the replicas. A rule gets the answer with `answer = yield from query`."""
 
     __slots__ = ()
@@ -293,7 +292,7 @@ class Query(Generic[T]):
         return answer
 
 
-Judging: TypeAlias = Generator[Query[Any], Any, T]
+type Judging[T] = Generator[Query[Any], Any, T]
 
 
 @frozen

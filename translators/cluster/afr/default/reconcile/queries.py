@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import math
 from collections.abc import Collection, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from attrs import define, field
 
@@ -29,7 +29,6 @@ from .entry import Directory, DirEntry, JournalIndex, Judging, Objects, Query
 
 log = get_logger("afr")
 
-T = TypeVar("T")
 
 QUERIES_PER_YIELD = 64
 """The rules for one directory entry may examine the whole tree below it."""
@@ -82,7 +81,7 @@ class Prober:
     """The directory's journal, once it has been read."""
     _answers: dict[Query[Any], Any] = field(init=False, factory=dict)
 
-    async def run(self, rules: Judging[T]) -> T:
+    async def run[T](self, rules: Judging[T]) -> T:
         """Run rules to their result. Answers are cached only meanwhile, since a heal changes the replicas."""
         answer = None
         try:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from attrs import define, field
 
@@ -40,13 +40,11 @@ from .fast_paths import FastTransaction
 from .runner import Outcomes, Phase, Phases
 from .transaction import Stage, Transaction
 
-R = TypeVar("R")
-
 DATA, _, ENTRY = Kind
 
 
 @define(eq=False)
-class Change(Generic[R]):
+class Change[R]:
     """One fop in a transaction. Afterwards `error` is None on success, and `done_on` are the good replicas with it."""
 
     transaction: FastTransaction
@@ -303,7 +301,7 @@ def note_failed_syncs(afr: DefaultMirror, outcomes: Iterable[Outcome[Any]]) -> N
         forbid_repeat()
 
 
-async def run_single_change(change: Change[R]) -> Change[R]:
+async def run_single_change[R](change: Change[R]) -> Change[R]:
     """Run a change in a transaction of its own, and raise its error if it fails."""
     transaction = change.transaction
     in_flight = transaction.afr.protocol.in_flight
@@ -362,7 +360,7 @@ def plain_reply(transaction: Transaction, call: Call, epoch: int, replies: Seque
     return replies[afr.choice.of(everywhere, gfid)]
 
 
-def without_pre_images(call: Call, reply: R) -> R:
+def without_pre_images[R](call: Call, reply: R) -> R:
     """Remove the pre-images from a reply if only this afr, and not the caller, asked for them."""
     xdata: Xdata | None = reply.xdata  # type: ignore[attr-defined]
     if type(xdata) is PreImageXdata and call.xdata is None:

@@ -17,7 +17,7 @@ import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
+from typing import Any, Concatenate
 
 import attrs
 from attrs import define, field
@@ -100,9 +100,6 @@ async def would_lose_last_name(afr: DefaultMirror, call: Call, directory: Gfid, 
 
 # --- entry operations -------------------------------------------------------------------------------------------------
 
-R = TypeVar("R")
-M = TypeVar("M", Made, Renamed)
-P = ParamSpec("P")
 
 CREATING_FOPS = (Translator.create, Translator.mknod, Translator.mkdir, Translator.symlink)
 MAY_BE_DECLINED = frozenset((CONTENTS_KEY, CHECKED_CREATE_KEY))
@@ -112,7 +109,7 @@ GONE = b""
 
 
 @define(eq=False)
-class EntryRequest(Generic[R]):
+class EntryRequest[R]:
     """An entry operation before it has a transaction. Each attempt makes a new `NameChange` from it."""
 
     call: Call
@@ -127,7 +124,7 @@ class EntryRequest(Generic[R]):
 
 
 @define(eq=False)
-class NameChange(Change[R]):
+class NameChange[R](Change[R]):
     """An entry operation on `touched`: one name, or the old and new names of a rename."""
 
     touched: Sequence[Loc] = ()
@@ -430,7 +427,7 @@ class EntryWriter:
         done = self.attempt((loc,), expected, Translator.unlink, call, (loc, xflags))
         return done if isinstance(done, Removed) else (await done).reply
 
-    async def reply_for_existing(self, call: Call, done: Change[M]) -> M:
+    async def reply_for_existing[M: (Made, Renamed)](self, call: Call, done: Change[M]) -> M:
         """Return the reply about an existing object, with attributes from a replica that is good for that object.
 
         A replica that is good for the directory may have missed a write to the object, and would report stale
@@ -447,7 +444,7 @@ class EntryWriter:
             return done.reply  # the operation succeeded, and no better attributes are available
         return attrs.evolve(done.reply, iatt=found.iatt)
 
-    def attempt(
+    def attempt[R](
         self,
         touched: Sequence[Loc],
         expected: bytes | None,
@@ -485,11 +482,11 @@ class EntryWriter:
         shared.try_enter(names)
         return self._finished(shared, names, change)
 
-    async def _finished(self, shared: OpenTransaction, names: EntryClaim, change: NameChange[R]) -> Change[R]:
+    async def _finished[R](self, shared: OpenTransaction, names: EntryClaim, change: NameChange[R]) -> Change[R]:
         await self._transactions.finish(shared, names, change)
         return change.acknowledge()
 
-    async def change(
+    async def change[**P, R](
         self,
         touched: Sequence[Loc],
         removed_directory: Loc | None,
@@ -545,7 +542,7 @@ class EntryWriter:
                 await afr.protocol.repairs.settle_ancestors(gfid)
                 await afr.protocol.repairs.settle(gfid, b"")
 
-    def _new_change(self, transaction: FastTransaction, request: EntryRequest[R]) -> NameChange[R]:
+    def _new_change[R](self, transaction: FastTransaction, request: EntryRequest[R]) -> NameChange[R]:
         prelocks = request.fop is Translator.create and self._afr.servers
         return NameChange(
             transaction,
@@ -560,7 +557,7 @@ class EntryWriter:
             era=self._afr.replicas.unsynced.era,
         )
 
-    async def _change(self, request: EntryRequest[R]) -> Change[R]:
+    async def _change[R](self, request: EntryRequest[R]) -> Change[R]:
         """Apply an operation in its directory's open transaction if possible, and otherwise in one of its own."""
         first, last = request.touched[0], request.touched[-1]
         directory, names = last.parent, EntryClaim((first.name, last.name))
@@ -578,7 +575,7 @@ class EntryWriter:
         outer, inner = both
         return await self._remove_directory(outer, inner, names, self._new_change(outer, request))
 
-    async def _change_shared(self, request: EntryRequest[R], directory: Gfid, names: EntryClaim) -> Change[R]:
+    async def _change_shared[R](self, request: EntryRequest[R], directory: Gfid, names: EntryClaim) -> Change[R]:
         """Apply an operation in the directory's open transaction, unless that is in doubt."""
         transactions = self._transactions
         shared = transactions.entered(directory, names) or await self._enter(request.call, Loc(directory), names)
@@ -637,7 +634,7 @@ class EntryWriter:
                 healed |= await self._afr.protocol.repairs.settle(loc.parent, b"" if is_dir else loc.name, frees=True)
         return healed
 
-    async def _change_unshared(
+    async def _change_unshared[R](
         self, request: EntryRequest[R], without: frozenset[int] = NO_REPLICAS, settled: bool = False
     ) -> Change[R]:
         """Apply an operation in a transaction of its own. `without` are replicas that must miss it."""

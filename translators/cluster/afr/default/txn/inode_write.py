@@ -13,7 +13,7 @@ import struct
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 import attrs
 from attrs import define
@@ -57,12 +57,8 @@ from .transaction import InDoubt
 
 log = get_logger("afr")
 
-R = TypeVar("R")
-P = ParamSpec("P")
-T = TypeVar("T", Loc, Fd)
 
-
-async def _settling(afr: DefaultMirror, gfid: Gfid, attempt: Callable[[bool], Awaitable[R]]) -> R:
+async def _settling[R](afr: DefaultMirror, gfid: Gfid, attempt: Callable[[bool], Awaitable[R]]) -> R:
     """Run `attempt`, which begins a transaction with the given `settled`. If it is `InDoubt`, heal and retry."""
     with suppress(InDoubt):
         return await attempt(False)
@@ -92,7 +88,7 @@ WHOLE = Span(0, float("inf"))
 
 
 @define(eq=False)
-class DataChange(Change[R]):
+class DataChange[R](Change[R]):
     """A change to a file's data.
 
     `end` is the previous size of the file if the change starts there, else None. `syncs` means that the change makes
@@ -199,7 +195,7 @@ class DataWriter:
             await self._transactions.finish(transaction, span, change, closes)
         return change
 
-    async def change_whole(
+    async def change_whole[T: (Loc, Fd), **P, R](
         self,
         fop: TargetFop[T, P, R],
         call: Call,
@@ -321,7 +317,7 @@ class DataWriter:
 
 
 @define(eq=False)
-class TimeChange(Change[R]):
+class TimeChange[R](Change[R]):
     """A change of the mtime, which journals the old attributes for the replicas that miss it.
 
     Size and mtime are used to detect out-of-band edits on an offline replica. Without the journal entry the replica
@@ -339,14 +335,14 @@ class TimeChange(Change[R]):
         self.queue_pre_image(gfid, CONTENTS, PreImage.of(before), exceptions)
 
 
-def change_attributes(
+def change_attributes[T: (Loc, Fd), **P, R](
     afr: DefaultMirror, fop: TargetFop[T, P, R], call: Call, target: T, *args: P.args, **_: P.kwargs
 ) -> Awaitable[R]:
     """Change the attributes of an object on all replicas. Raise EIO if no copy is known to be good."""
     return _in_metadata_transaction(afr, fop, call, target, args, only_reads=False)
 
 
-async def _in_metadata_transaction(
+async def _in_metadata_transaction[T: (Loc, Fd), R](
     afr: DefaultMirror, fop: TargetFop[T, ..., R], call: Call, target: T, args: tuple[Any, ...], only_reads: bool
 ) -> R:
     there = await object_at(afr, call, target)
@@ -393,7 +389,7 @@ AMOUNTS = struct.Struct(">3i")
 """The signed numbers that an xattrop adds to the three counters of a key."""
 
 
-async def change_counters(
+async def change_counters[T: (Loc, Fd)](
     afr: DefaultMirror, call: Call, target: T, kind: XattropKind, values: Mapping[str, bytes]
 ) -> Xattrs:
     """Carry out xattrop or fxattrop on all replicas."""

@@ -15,16 +15,14 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Generator, Sequence
 from functools import partial
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 from attrs import define
 
 from volgraph.graph import Answers, Outcome, ReplyFuture, Translator
 from volgraph.graph.runtime.tasks import Tasks
 
-R = TypeVar("R")
-
-Outcomes: TypeAlias = dict[int, Outcome[Any]]
+type Outcomes = dict[int, Outcome[Any]]
 """The outcomes of a phase, by child index."""
 
 
@@ -45,14 +43,14 @@ def sent(name: str, answers: Answers[Any]) -> Phase:
     return Phase(name, lambda: answers)
 
 
-Phases: TypeAlias = Generator[Phase, Outcomes, R]
+type Phases[R] = Generator[Phase, Outcomes, R]
 """A generator of the phases of a change, or of part of one, that returns `R`."""
 
 
 FINISHERS_MAX = 100
 """The maximum number of successive tasks that take over the same phases, each after a cancellation."""
 
-Wait = Callable[[Answers[Any], Phase], Awaitable[list[Outcome[Any]]]]
+type Wait = Callable[[Answers[Any], Phase], Awaitable[list[Outcome[Any]]]]
 """Waits for the outcomes of a phase. It may abandon stragglers, whose outcomes are then errors."""
 
 

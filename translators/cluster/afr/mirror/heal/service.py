@@ -9,7 +9,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence, Set
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext
 from traceback import extract_tb
-from typing import Generic, Protocol, TypeAlias, TypeVar
+from typing import Protocol
 
 import anyio
 import anyio.lowlevel
@@ -35,8 +35,6 @@ from ..replica_set import ReplicaSet
 from ..scan import INDICES, index_of
 from .throttle import HealProgress, Throttle
 from .turns import HealTurns
-
-T = TypeVar("T")
 
 # --- containing unexpected exceptions ---------------------------------------------------------------------------------
 # An unexpected exception concerns one object or one step. It must not terminate the process that has the volume open: a
@@ -94,7 +92,7 @@ TURN_POLL_SECONDS = 4.0
 """The longest pause of a background healer between two attempts to get the turn."""
 
 
-Listener: TypeAlias = Callable[[Gfid | None, bool, HealReport], object]
+type Listener = Callable[[Gfid | None, bool, HealReport], object]
 """A callback for finished heals.
 
 It receives the healed object (None for a volume-wide heal), whether objects without changelog counters were compared
@@ -373,7 +371,7 @@ CACHED_MIN = 20
 """A smaller backlog is inspected again for each status."""
 
 
-class WaitingCache(Generic[T]):
+class WaitingCache[T]:
     """What status polls have found out about the objects that only wait for an offline replica. Sizes may lag."""
 
     def __init__(self) -> None:
@@ -394,7 +392,7 @@ BLOCK_BYTES = 512
 """The unit of `st_blocks`."""
 
 
-OnHealed: TypeAlias = Callable[[HealItem], object]
+type OnHealed = Callable[[HealItem], object]
 
 
 def ignore(item: object) -> None:

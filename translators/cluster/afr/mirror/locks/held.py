@@ -13,7 +13,7 @@ import errno
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate
 
 import attrs
 
@@ -26,9 +26,6 @@ from ..replica_set import ReplicaSet
 from ..superblock import Root
 
 log = get_logger("afr")
-
-R = TypeVar("R")
-P = ParamSpec("P")
 
 
 @attrs.define(eq=False)
@@ -44,7 +41,7 @@ class LockedBrick(Translator):
     def __attrs_post_init__(self) -> None:
         self._graph = self.child.graph  # for its tasks and seams
 
-    def relay(
+    def relay[**P, R](
         self, fop: Callable[Concatenate[Any, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
     ) -> Awaitable[R]:
         self.check()

@@ -14,7 +14,7 @@ import errno
 import os
 import stat
 from collections.abc import Awaitable, Collection, Mapping
-from typing import Any, ParamSpec, Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol
 
 from attrs import define
 
@@ -41,9 +41,6 @@ from volgraph.translators.common.descriptors import SHORTAGE
 from ..replica_set import ReplicaSet
 from ..replicas import Replicas
 
-R = TypeVar("R")
-P = ParamSpec("P")
-
 NOT_FOR_CHILDREN = os.O_TRUNC | os.O_APPEND
 """Open flags that afr implements itself.
 
@@ -59,7 +56,7 @@ since.
 """
 
 
-Missing: TypeAlias = frozenset[int]
+type Missing = frozenset[int]
 """The replicas on which an fd is not open."""
 
 
@@ -142,7 +139,7 @@ class OpenFiles:
         self.locks: LocksOfFiles
         """Set by `ApplicationLocks`."""
 
-    async def opening(self, fd: Fd, flags: int, work: Awaitable[tuple[R, Missing]]) -> R:
+    async def opening[R](self, fd: Fd, flags: int, work: Awaitable[tuple[R, Missing]]) -> R:
         """Run `work`, which opens `fd` and returns the reply and the replicas on which the open failed.
 
         If it fails or the caller is cancelled, the fd is released on all replicas, but only after the outstanding
@@ -170,7 +167,7 @@ class OpenFiles:
         afr.replicas.inodes.pin(self._pinned[fd])
         return reply
 
-    async def open_on_all(self, fd: Fd, fop: Fop[P, R], *args: P.args, **kwargs: P.kwargs) -> list[Outcome[R]]:
+    async def open_on_all[**P, R](self, fd: Fd, fop: Fop[P, R], *args: P.args, **kwargs: P.kwargs) -> list[Outcome[R]]:
         """Send a fop that opens `fd` to every online replica. Stragglers count as unreachable."""
         answers = wind(self._afr.replicas.children_up(), fop, *args, **kwargs)
         self._answers[fd] = answers

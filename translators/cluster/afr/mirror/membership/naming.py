@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from itertools import combinations
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from attrs import frozen
 
@@ -22,7 +22,7 @@ from volgraph.translators.storage.strict_mode import ModeMarker
 from .. import superblock
 from ..superblock import NO_ID, Identity, Superblock
 
-Roots: TypeAlias = Mapping[int, Xdata]
+type Roots = Mapping[int, Xdata]
 """The xattrs of the root of each child that has replied."""
 
 

@@ -19,7 +19,7 @@ from volgraph.translators.storage.posix import Posix
 pytestmark = pytest.mark.anyio
 
 LOSER = 2
-Change = Callable[[Bench], Awaitable[object]]
+type Change = Callable[[Bench], Awaitable[object]]
 
 
 @asynccontextmanager

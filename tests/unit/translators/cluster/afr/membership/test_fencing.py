@@ -75,7 +75,7 @@ def test_replicas_that_already_completed_step_count_towards_quorum() -> None:
 # --- a replica that hangs during a change ----------------------------------------------------------------------------
 
 
-Work = Callable[[Bench], Awaitable[object]]
+type Work = Callable[[Bench], Awaitable[object]]
 
 
 async def write(bench: Bench) -> None:

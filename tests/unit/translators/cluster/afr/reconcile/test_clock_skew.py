@@ -44,7 +44,7 @@ def mirror_child(name: str, disk: type[Memory]) -> Translator:
     return Afr(name, [disk(f"{name}-1"), Memory(f"{name}-2")], self_heal_daemon=False, known_children=False)
 
 
-ChildFactory = Callable[[str, type[Memory]], Translator]
+type ChildFactory = Callable[[str, type[Memory]], Translator]
 
 
 @asynccontextmanager
