@@ -228,7 +228,7 @@ def answers_of(children: Sequence[Translator], replies: list[Any] | Answers[Any]
 def _with_replies(children: Sequence[Translator], replies: list[Any]) -> Answers[Any]:
     """Return `Answers` in which the first children have given these replies."""
     answers: Answers[Any] = Answers()
-    answers.outcomes += map(Outcome, children, replies)
+    answers.outcomes += map(Outcome, children, replies, strict=False)
     return answers
 
 

@@ -84,13 +84,13 @@ class FopStats:
         return self._combine(other, operator.add, self.pending + other.pending, max(self.oldest, other.oldest))
 
     def __sub__(self, earlier: FopStats) -> FopStats:
-        if any(map(operator.lt, self.buckets, earlier.buckets)):  # counting has started again
+        if any(map(operator.lt, self.buckets, earlier.buckets, strict=False)):  # counting has started again
             return self
         return self._combine(earlier, lambda new, old: max(new - old, 0), self.pending, self.oldest)
 
     def _combine(self, other: FopStats, combine: Callable[[Any, Any], Any], pending: int, oldest: float) -> FopStats:
         totals = {name: combine(getattr(self, name), getattr(other, name)) for name in _TOTALS}
-        buckets = tuple(map(combine, self.buckets, other.buckets))
+        buckets = tuple(map(combine, self.buckets, other.buckets, strict=False))
         return FopStats(**totals, buckets=buckets, pending=pending, oldest=oldest)
 
 
@@ -391,7 +391,10 @@ def _render(snapshot: Snapshot, rates: bool, strokes: Strokes, fops: int) -> str
     rows = [["node", *traffic, "errors", "pending", "latency", "most time in" if fops else ""]]
     rows += [[label, *_cells(node, period, fops)] for label, node in zip(labels, shown, strict=True)]
     first, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))
-    lines = ["  ".join([label.ljust(first), *map(str.rjust, cells, widths), last]) for label, *cells, last in rows]
+    lines = [
+        "  ".join([label.ljust(first), *map(str.rjust, cells, widths, strict=False), last])
+        for label, *cells, last in rows
+    ]
     return "\n".join([*map(str.rstrip, lines), *(f"slow: {each}" for each in slow)])
 
 

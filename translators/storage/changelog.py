@@ -194,7 +194,7 @@ def _add(width: int, stored: bytes | None, sent: bytes, below_zero: bool = False
     signed, unsigned = _arrays(width, size // width)
     kept = signed if below_zero else unsigned
     try:
-        return kept.pack(*map(add, kept.unpack(stored), signed.unpack(sent)))
+        return kept.pack(*map(add, kept.unpack(stored), signed.unpack(sent), strict=False))
     except struct.error:
         raise fail(errno.EOVERFLOW, "xattrop: a counter would wrap") from None
 

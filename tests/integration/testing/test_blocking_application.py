@@ -31,7 +31,7 @@ def leaves_nothing_behind():
 def running(*functions):
     async def scenario(cluster):
         async with cluster.faults():
-            await asyncio.gather(*map(cluster.blocking, functions, cluster.volumes))
+            await asyncio.gather(*map(cluster.blocking, functions, cluster.volumes, strict=False))
 
     return scenario
 

@@ -60,7 +60,7 @@ def client(name, host):
 
 
 def mirror(name, hosts, replicas=None, kind=Afr, **options):
-    return kind(name, [*map(client, replicas or hosts, hosts)], **{"self_heal_daemon": False, **options})
+    return kind(name, [*map(client, replicas or hosts, hosts, strict=False)], **{"self_heal_daemon": False, **options})
 
 
 @asynccontextmanager

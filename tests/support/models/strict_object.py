@@ -665,7 +665,7 @@ def renamed(state, all_holders):
     new = cached_renaming(frozenset(state.terms()), frozenset(values), all_holders)
     writers, probes = tuple(map(new.writer, state.writers)), tuple(map(new.probe, state.probes))
     known = new.values[state.known], new.values[state.known_at_read]
-    return State(tuple(map(new.disk, disks, held)), writers, probes, *known, state.error)
+    return State(tuple(map(new.disk, disks, held, strict=False)), writers, probes, *known, state.error)
 
 
 @lru_cache(maxsize=20_000)

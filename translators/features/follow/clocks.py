@@ -92,7 +92,7 @@ def _periods(states: Sequence[State], now: int) -> list[tuple[float, float]]:
     if not states:
         return []
     first = states[0].setback if states[0].skew is None else 0
-    setbacks = [first, *map(_setback, states, states[1:]), states[-1].label - now - TOLERANCE_NS]
+    setbacks = [first, *map(_setback, states, states[1:], strict=False), states[-1].label - now - TOLERANCE_NS]
     gaps = [0, *(later.label - earlier.label for earlier, later in pairwise(states)), 0]
     may_be_behind = _affected(setbacks[:-1], gaps[:-1])
     may_be_ahead = reversed(_affected(setbacks[:0:-1], gaps[:0:-1]))

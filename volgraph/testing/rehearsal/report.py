@@ -88,7 +88,7 @@ class Rehearsal:
             runs = str(row.runs) if row.runs == row.planned else f"{row.runs} of {row.planned}"
             table.append([f"{name}: {row.title}", runs, *cells.values()])
         widths = [max(map(len, column)) for column in zip(*table, strict=True)]
-        lines = ["  ".join(map(str.ljust, line, widths)).rstrip() for line in table]
+        lines = ["  ".join(map(str.ljust, line, widths, strict=False)).rstrip() for line in table]
         lines += ["", *(f"[{number}] {text}" for text, number in notes.items()), *self._footer()]
         return "\n".join(map(printable, lines))
 

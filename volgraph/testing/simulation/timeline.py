@@ -98,7 +98,8 @@ def table(scene: Sequence[Line], played: Played) -> str:
     lines.append(["finally", *(played.disks.get(lane, "") for lane in lanes)])
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
     return "\n".join(
-        "  ".join([line[0].rjust(widths[0]), *map(str.ljust, line[1:], widths[1:])]).rstrip() for line in lines
+        "  ".join([line[0].rjust(widths[0]), *map(str.ljust, line[1:], widths[1:], strict=False)]).rstrip()
+        for line in lines
     )
 
 

@@ -153,7 +153,7 @@ def highest(replicas: Iterable[Xdata | None]) -> dict[str, bytes]:
     merged: dict[str, bytes] = {}
     for name, value in (item for xattrs in replicas for item in (xattrs or {}).items()):
         if index_of(name) is not None and any(counters := unpacked(value)):
-            merged[name] = COUNTERS.pack(*map(max, counters, unpacked(merged.get(name))))
+            merged[name] = COUNTERS.pack(*map(max, counters, unpacked(merged.get(name)), strict=False))
         elif name.endswith(GENERATION_SUFFIX) and isinstance(value, bytes):
             merged[name] = max(value, merged.get(name, b""))  # big-endian, so bytes compare like numbers
     return merged
@@ -460,7 +460,7 @@ class Changelog:
 
     def dirty_counters(self, keys: Keys) -> dict[str, Counters]:
         """Return the dirty counters by xattr key."""
-        data, metadata, entry = map(sub, self.dirty, self.own_dirty)
+        data, metadata, entry = map(sub, self.dirty, self.own_dirty, strict=False)
         return {keys.dirty: (data - self.sync_failed, metadata, entry), keys.own_dirty: self.own_dirty}
 
     def marks(self, keys: Keys) -> dict[str, Counters]:
@@ -507,7 +507,7 @@ def hide_foreign_blame(keys: Keys, records: Mapping[int, Changelog]) -> None:
         if replica in records:
             foreign = records[replica].pending[replica]
             for pending in (record.pending for child, record in records.items() if child != meant):
-                data, metadata, entry = (max(0, count) for count in map(sub, pending[replica], foreign))
+                data, metadata, entry = (max(0, count) for count in map(sub, pending[replica], foreign, strict=False))
                 pending[replica] = data, metadata, entry
 
 

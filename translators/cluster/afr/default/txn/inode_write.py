@@ -452,7 +452,9 @@ async def _add_down_to_zero(child: Translator, call: Call, target: Loc | Fd, val
     xattrop = getattr(child, _fop(target).__name__)
     stored = (await xattrop(call, target, ADD, _reading(values))).values
     limited = {
-        key: AMOUNTS.pack(*map(max, AMOUNTS.unpack(each), (-count for count in unpacked(stored.get(key)))))
+        key: AMOUNTS.pack(
+            *map(max, AMOUNTS.unpack(each), (-count for count in unpacked(stored.get(key))), strict=False)
+        )
         for key, each in values.items()
         if any(each)
     }
