@@ -1,7 +1,5 @@
 """`python -m benchmarks [--quick] [--only TABLE] [--json FILE]`: measure, and print one table for each subject."""
 
-from __future__ import annotations
-
 import argparse
 import logging
 import os

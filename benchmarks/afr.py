@@ -3,8 +3,6 @@
 GlusterFS runs in process through libgfapi. All bricks are on tmpfs if it supports them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from tempfile import TemporaryDirectory

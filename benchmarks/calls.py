@@ -1,7 +1,5 @@
 """The tables `local` and `put`: the recommended mirror and its peers, in rotating turns, with real syncs."""
 
-from __future__ import annotations
-
 import subprocess
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Draw the headline ratios from the JSON of `make bench`, as an SVG bar chart with a logarithmic axis."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

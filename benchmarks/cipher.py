@@ -1,7 +1,5 @@
 """A large file written and read through features/cipher in blocks of 1 MiB, against `rclone crypt` on the same disk."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

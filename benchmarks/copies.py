@@ -1,7 +1,5 @@
 """Copying a large file into and out of a one-brick volume, against a plain copy on the same disk."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

@@ -4,8 +4,6 @@ SIGUSR1 prints the counts since the previous signal, by procedure, as a line of 
 entries and attributes. The healer's polling is not counted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

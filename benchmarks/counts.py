@@ -4,8 +4,6 @@ The servers have posix bricks and a simulated network, so the figures are the sa
 and are three directories deep. `python -m benchmarks.counts [TEXT]` also lists the procedures.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging

@@ -1,7 +1,5 @@
 """File systems for bricks."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

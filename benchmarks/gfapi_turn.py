@@ -1,7 +1,5 @@
 """The libgfapi side of the benchmarks. Each turn runs in a child process, so this module imports little."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

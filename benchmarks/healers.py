@@ -3,8 +3,6 @@
 The servers are simulated, so the figures are the same on every machine. Every client polls like a keeper or a mount.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 from collections.abc import AsyncIterator, Awaitable

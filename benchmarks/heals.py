@@ -3,8 +3,6 @@
 `python -m benchmarks.heals` measures volgraph alone. To compare with another commit, copy this file into its checkout.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import resource

@@ -4,8 +4,6 @@ The disk is synthetic: its files take no memory, so all growth is volgraph's. Ea
 a separate process.
 """
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import json

@@ -1,7 +1,5 @@
 """The cost of the worker thread that isolates a hung disk, on a mirror of a local brick and a server on loopback."""
 
-from __future__ import annotations
-
 import time
 from contextlib import AsyncExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Whole jobs: copies, heals, scrubs and removals. The figures are virtual seconds and counts."""
 
-from __future__ import annotations
-
 import cProfile
 import pstats
 import random

@@ -4,8 +4,6 @@ The total is measured without a profiler. A second, profiled run gives each laye
 times are estimates, but the counts are exact, so they show the effect of a change even on a busy machine.
 """
 
-from __future__ import annotations
-
 import argparse
 import cProfile
 import pstats

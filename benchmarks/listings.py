@@ -1,7 +1,5 @@
 """A cold listing with attributes of a directory in a GlusterFS cluster, against a GlusterFS mount."""
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import ExitStack

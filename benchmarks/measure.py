@@ -4,8 +4,6 @@ Absolute times vary on a shared machine, so results are ratios to a peer measure
 estimates the undisturbed cost, and the median is the typical cost in this run.
 """
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections import defaultdict

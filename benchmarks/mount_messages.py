@@ -7,8 +7,6 @@ as after a pause with the default of a second. A command that runs "again" keeps
 and the replicas' mtimes differ by chance, so the table has the best of three turns.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

@@ -5,8 +5,6 @@ volfile and the default kernel caching. Both have two replicas. volgraph runs wi
 server per brick. `benchmarks.deployed` has the recommended mirror.
 """
 
-from __future__ import annotations
-
 import argparse
 import subprocess
 import sys

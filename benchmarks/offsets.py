@@ -1,7 +1,5 @@
 """File offsets for reads and writes. Every contender uses the same sequence."""
 
-from __future__ import annotations
-
 import random
 
 BLOCK_BYTES = 4 << 10

@@ -3,8 +3,6 @@
 A relay process on loopback adds the latency: `python -m benchmarks.offsite NEAR FAR`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -6,8 +6,6 @@ a listing, and the segments and the cache are in temporary directories. The exit
 beyond a bound that is the same for any number of rows.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import resource

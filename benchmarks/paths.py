@@ -3,8 +3,6 @@
 The peer is GlusterFS's replicate through libgfapi. In the cluster, both use the same volume.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager

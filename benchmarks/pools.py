@@ -3,8 +3,6 @@
 It needs root and `apt install mergerfs`, and takes a minute. Both pool three directories in `/dev/shm`.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

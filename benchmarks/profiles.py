@@ -1,7 +1,5 @@
 """File operations with `Volume.profile` on, against the same volume with it off."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory

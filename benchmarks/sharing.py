@@ -1,7 +1,5 @@
 """Several processes on one local mirror: the overhead for the owner and its clients, and writes during a heal."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack

@@ -4,8 +4,6 @@ Figures from here are counts, or follow from counts, so they do not depend on th
 modelled.
 """
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 from collections import Counter, defaultdict

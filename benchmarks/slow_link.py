@@ -3,8 +3,6 @@
 It runs on a simulated network in virtual time, so the figures do not depend on the machine.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 import anyio

@@ -1,7 +1,5 @@
 """Benchmark fixtures: blocks of data, a directory for bricks, and a running graph with one open file."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import AsyncIterator

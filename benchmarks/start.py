@@ -1,7 +1,5 @@
 """The start-up time of commands, against that of a bare interpreter."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The recommended mirror against the default rules, on three replicas."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Awaitable, Callable, Collection

@@ -1,7 +1,5 @@
 """The systems of the tables `local` and `put`. Each stores its files in a new directory below `parent`."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 from contextlib import ExitStack

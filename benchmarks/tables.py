@@ -1,7 +1,5 @@
 """Result tables. A row has either times and their ratio, or a count, which may have a bound."""
 
-from __future__ import annotations
-
 import json
 import statistics
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """A flat mirror against trees whose inner nodes are servers, in virtual time."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager

@@ -1,7 +1,5 @@
 """File operations through a trash, and `stat` through plugins that watch names, against the bare mirror."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 from contextlib import AsyncExitStack
 from pathlib import Path

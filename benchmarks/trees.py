@@ -1,7 +1,5 @@
 """Copying a directory tree into a mirror and healing it, against rsync."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import time

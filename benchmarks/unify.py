@@ -3,8 +3,6 @@
 The bricks are on tmpfs if possible, because a disk's file system would dominate the time of a create.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 from functools import partial

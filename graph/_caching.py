@@ -1,7 +1,5 @@
 """A `cached_property` that is safe in a forked child."""
 
-from __future__ import annotations
-
 import functools
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any

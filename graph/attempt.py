@@ -1,7 +1,5 @@
 """What a mirror reports to `volgraph.vfs.front`: whether it has a quorum, and whether a call has sent a change."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Sequence
 from contextvars import ContextVar

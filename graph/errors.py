@@ -1,7 +1,5 @@
 """Errors of fops. They are `OSError` with an errno, so callers catch `FileNotFoundError` or test `error.errno`."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Mapping
 from io import UnsupportedOperation

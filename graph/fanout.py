@@ -3,8 +3,6 @@
 A fan-out calls every child before it awaits the first reply.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Concatenate

@@ -1,7 +1,5 @@
 """The data that `Following` nodes take and return: the lag of an off-site copy, restore requests and their reports."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import StrEnum
 

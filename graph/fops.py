@@ -9,8 +9,6 @@ ESTALE (no object has that gfid). Each fop lists its other errors. "Pre/post" me
 attributes from before and after the fop.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Awaitable, Callable, Mapping
 from enum import Enum, IntFlag

@@ -1,7 +1,5 @@
 """The data that `Healable` nodes take and return: heal requests, reports and statistics."""
 
-from __future__ import annotations
-
 import errno
 import math
 import stat

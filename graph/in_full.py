@@ -1,7 +1,5 @@
 """Complete reads and writes. One `readv` or `writev` may transfer only a part, so these repeat it."""
 
-from __future__ import annotations
-
 import errno
 
 from .errors import fail

@@ -3,8 +3,6 @@
 All problems are reported together in one `SpecError`. `check` validates a graph built in Python by the same rules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 

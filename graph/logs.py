@@ -10,8 +10,6 @@ Pass file names and a peer's text as arguments, which the loggers escape. Never 
 secrets.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Iterable

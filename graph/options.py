@@ -6,8 +6,6 @@ A spec writes `option delay-ms 5`. A Python caller passes `delay_ms=5`, or the s
 types and their text forms are those of GlusterFS.
 """
 
-from __future__ import annotations
-
 import fnmatch
 import os
 import re

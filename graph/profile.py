@@ -4,8 +4,6 @@ A `Profile` reads the meters of a running graph (see `meter`) into a `Snapshot`.
 subtracted, sent to another process, printed as the tree, and searched for slow replicas.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import operator

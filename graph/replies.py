@@ -1,7 +1,5 @@
 """The reply types of fops. Each may carry xdata. `pre` and `post` are the attributes before and after the fop."""
 
-from __future__ import annotations
-
 from attrs import define
 
 from .types import Buffer, Flock, Gfid, Iatt, Xdata

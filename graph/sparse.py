@@ -4,8 +4,6 @@
 A file without zeros costs no fop beyond its reads and writes.
 """
 
-from __future__ import annotations
-
 import errno
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence

@@ -7,8 +7,6 @@ Code that needs to know what is at the other end of an edge names the fops on wh
 `look_through`. What rests on no fop, such as a server's address, passes every filter: that is `admin.find`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from .features import overrides

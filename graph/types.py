@@ -3,8 +3,6 @@
 Numeric values, such as lock commands and xattrop kinds, are those of GlusterFS, so the wire needs no translation.
 """
 
-from __future__ import annotations
-
 import stat as mode_bits
 from collections.abc import Mapping
 from enum import IntEnum

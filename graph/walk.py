@@ -1,7 +1,5 @@
 """Tree walks: over one node, over each replica below a node, and the progress count of all walks."""
 
-from __future__ import annotations
-
 import errno
 import math
 import posixpath

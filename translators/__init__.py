@@ -1,7 +1,5 @@
 """The built-in translators. Each module is imported when its class is first used."""
 
-from __future__ import annotations
-
 import os
 from importlib import import_module
 from typing import TYPE_CHECKING, Any

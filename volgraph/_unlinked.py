@@ -1,7 +1,5 @@
 """Open files without a name, which a reload keeps as copies in memory."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Awaitable, Collection, Mapping

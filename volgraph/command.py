@@ -4,8 +4,6 @@ The exit status is 0 on success, 1 after an error, 2 for an invalid command line
 command.
 """
 
-from __future__ import annotations
-
 # Import only what `import volgraph` has loaded. The rest is imported inside `main`, where Ctrl-C exits quietly.
 import os
 import sys

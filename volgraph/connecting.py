@@ -7,8 +7,6 @@ A local brick belongs to one graph at a time. Connecting to the same bricks agai
 therefore returns a volume on the graph that is already open.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import errno

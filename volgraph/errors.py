@@ -1,7 +1,5 @@
 """Error handling for `Volume`: messages, and naming the application's path."""
 
-from __future__ import annotations
-
 import os
 from typing import NoReturn
 

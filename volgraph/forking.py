@@ -1,7 +1,5 @@
 """Surviving a fork: values that each process creates for itself, and the wait for other threads' imports."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable

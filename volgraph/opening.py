@@ -1,7 +1,5 @@
 """`volgraph.open`: start a graph, from a spec or from translators built in Python, and return its `Volume`."""
 
-from __future__ import annotations
-
 import errno
 import math
 import os

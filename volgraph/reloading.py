@@ -8,8 +8,6 @@ with the old nodes, so it is copied first.
 The graph itself, its tasks, its gates and the servers at its top outlive each `Generation` of nodes.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

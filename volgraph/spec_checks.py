@@ -5,8 +5,6 @@ transforms. Another spec describes the same volume if it keeps a brick of the vo
 keeps through the same layers, in the same order. It may add clusters, and add or remove whole members of one.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shlex

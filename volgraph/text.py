@@ -4,8 +4,6 @@ The text of whole files is encoded and decoded as the builtin `open` does on Lin
 shell.
 """
 
-from __future__ import annotations
-
 import codecs
 import io
 import os

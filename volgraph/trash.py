@@ -4,8 +4,6 @@ These use ordinary fops, wherever the `features/trash` node runs. Users control 
 restores their items with their credentials, addresses objects by gfid, and believes only sealed records.
 """
 
-from __future__ import annotations
-
 import errno
 import heapq
 import os

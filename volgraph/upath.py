@@ -1,7 +1,5 @@
 """Paths of volumes for `universal_pathlib`: `UPath("volgraph:///srv/mirror.vol:/a") / "b"`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from fsspec import get_filesystem_class

@@ -1,7 +1,5 @@
 """Assembly of volumes into a `Spec`, with the same name and reference checks for volfiles, YAML and Python."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain
 

@@ -1,7 +1,5 @@
 """Decoding of the text files that users type: specs, keys, passphrases and credentials."""
 
-from __future__ import annotations
-
 import re
 from codecs import BOM_UTF16_BE, BOM_UTF16_LE, BOM_UTF32_LE
 

@@ -1,7 +1,5 @@
 """Collection of a spec's problems, and the exception that reports them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import islice
 

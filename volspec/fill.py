@@ -9,8 +9,6 @@ character. In YAML, each literal backslash directly before `${` must be doubled.
 Backticks are special only in volfiles.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -4,8 +4,6 @@ A bare word is the longest run of characters other than space, tab, line ending,
 enclosed in double quotes. `#` at the start of a word begins a comment. Strings and backtick commands cannot span lines.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

@@ -4,8 +4,6 @@ They are valid in names and values, so they are not errors in themselves. But if
 likely cause, and the user cannot see them.
 """
 
-from __future__ import annotations
-
 import re
 import unicodedata
 

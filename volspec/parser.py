@@ -14,8 +14,6 @@ In the "1.3" dialect, the statements of a volume may be repeated and come in any
 last value of a repeated option wins.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from .assembly import Assembly, Draft

@@ -1,7 +1,5 @@
 """Formatting of a spec as a volfile or as YAML. Parsing the output gives an equal spec."""
 
-from __future__ import annotations
-
 import base64
 import re
 from collections.abc import Iterable, Iterator

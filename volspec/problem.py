@@ -1,7 +1,5 @@
 """One problem in a spec, and its formatting for users."""
 
-from __future__ import annotations
-
 import attrs
 
 from .lookalikes import lookalike

@@ -1,7 +1,5 @@
 """`parse` and `load`: reading a `Spec` from text or from a file."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

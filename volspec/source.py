@@ -1,7 +1,5 @@
 """The source text of a spec: its file name, positions in it and the characters that it may contain."""
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """`Spec`: a parsed spec as a value."""
 
-from __future__ import annotations
-
 import errno
 import os
 from contextlib import ExitStack, suppress

@@ -1,7 +1,5 @@
 """One volume of a spec as written: its words and their positions. Types and options are not interpreted here."""
 
-from __future__ import annotations
-
 import attrs
 
 from .source import Position

@@ -13,8 +13,6 @@ constructs no objects. It limits the nesting depth and rejects aliases and tags,
 bytes that are not valid UTF-8.
 """
 
-from __future__ import annotations
-
 import base64
 import re
 from collections.abc import Iterator

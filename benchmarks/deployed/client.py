@@ -3,8 +3,6 @@
 It also runs with the volgraph of another checkout, so it imports nothing else from the repository.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The systems that are compared. Each has three servers, client processes and a mount."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -3,8 +3,6 @@
 The count survives a SIGKILL, and all processes in one working directory share it.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

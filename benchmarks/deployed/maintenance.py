@@ -1,7 +1,5 @@
 """What heals and scrubs cost the applications of a deployment. The bricks are on a disk, so that syncs count."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A private network namespace whose loopback addresses have the latency of a LAN."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import shutil

@@ -3,8 +3,6 @@
 It runs the requests of `client.py`, with a thread for each concurrent caller.
 """
 
-from __future__ import annotations
-
 import ctypes
 import hashlib
 import hmac

@@ -1,7 +1,5 @@
 """What a fault costs the recommended mirror, by the number of its files. Each row is printed when it is measured."""
 
-from __future__ import annotations
-
 import argparse
 import filecmp
 import os

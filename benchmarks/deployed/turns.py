@@ -1,7 +1,5 @@
 """The workloads, and the turns in which the contenders run them."""
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import time

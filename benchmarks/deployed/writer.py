@@ -5,8 +5,6 @@ of input starts it, and the next stops it. It then prints the wall and CPU secon
 volgraph of another checkout, so it uses only the public API.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -6,8 +6,6 @@ is only reported, because its volume may already hold files that no other order 
 The rule works on an `Outline`, which is plain data, so it also covers the nodes behind servers.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator
 from enum import StrEnum

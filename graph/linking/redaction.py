@@ -5,8 +5,6 @@ parameters are secret, and whatever formats a command line passes it through `re
 like the command line itself, and holds names only.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from enum import IntEnum

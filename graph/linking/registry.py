@@ -3,8 +3,6 @@
 Classes are imported on first use. A spec can name only types, never modules.
 """
 
-from __future__ import annotations
-
 import re
 import traceback
 from collections.abc import Iterator, Mapping

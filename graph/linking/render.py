@@ -3,8 +3,6 @@
 No traversal of the graph is recursive, because specs may be deep.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 

@@ -6,8 +6,6 @@ and keeps those of the running nodes for its rollback. For nodes that keep runni
 replaces either all or none.
 """
 
-from __future__ import annotations
-
 import errno
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence

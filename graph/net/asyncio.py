@@ -1,7 +1,5 @@
 """The production network seam: TCP and unix sockets on asyncio and uvloop. On trio it delegates to `net.trio`."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import ipaddress

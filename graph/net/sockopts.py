@@ -5,8 +5,6 @@ after 20 s of silence, 9 probes 2 s apart. Data left unacknowledged for 42 s end
 that last option, and no guarantee needs it: a client has its ping timeout, and a server has leases.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

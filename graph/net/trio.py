@@ -1,7 +1,5 @@
 """The network seam on trio: plain TCP and unix sockets, with two tasks per connection."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable, Sequence
 from socket import socket as stdlib_socket

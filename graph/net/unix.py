@@ -1,7 +1,5 @@
 """Unix sockets: listeners, and the credentials of peers. Both need Linux."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -13,8 +13,6 @@ This module uses the futures of the loop's proactor. The public `sock_*` methods
 cancels while the graph still needs its connections to flush writes and release locks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

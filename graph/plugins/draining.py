@@ -10,8 +10,6 @@ a request. The rule needs only the order of events: **a wrapper is drained befor
 A server drains a whole session in the same way, before it releases the locks of a client that has gone.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial

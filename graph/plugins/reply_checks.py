@@ -6,8 +6,6 @@ it uses the reply. If a lock fop raises anything but an OSError, the lock is rel
 Only classes from outside volgraph are wrapped; mypy checks the others.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import lru_cache, partial

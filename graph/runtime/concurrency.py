@@ -4,8 +4,6 @@
 walk or a stream. Both have the same limits and the same handling of errors. `Budget` adapts a limit to the link.
 """
 
-from __future__ import annotations
-
 import errno
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sized

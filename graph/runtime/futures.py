@@ -4,8 +4,6 @@ Both work on asyncio and trio. `asyncio.Future` is unsuitable: it belongs to one
 cancelled with its waiter.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Generator
 from functools import partial

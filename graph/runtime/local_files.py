@@ -3,8 +3,6 @@
 The user is always that of the operating system, whatever uid the client states to a volume.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -7,8 +7,6 @@ No table of equivalent names decides that. A name *collides* if it leads to an e
 it. So it does not matter who created the entry, or when.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -4,8 +4,6 @@ A handler may write to the volume, and holds its lock while it waits for that ca
 meanwhile would wait for the same lock. So such threads queue their records, and another thread delivers them in order.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 import threading

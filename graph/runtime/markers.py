@@ -8,8 +8,6 @@
 So no kind depends on whether a reboot clears the store.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import time

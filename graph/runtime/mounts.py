@@ -3,8 +3,6 @@
 They avoid accessing a network file system, which may hang if its server is gone.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

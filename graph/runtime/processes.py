@@ -1,7 +1,5 @@
 """The state of other processes on this host, which only Linux reports."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from ..host import IS_LINUX

@@ -4,8 +4,6 @@ A change on a thread, in a queue or in a task continues after its caller is canc
 locks were released meanwhile, the change would land under another client's lock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import Any

@@ -3,8 +3,6 @@
 The defaults are the production implementations. A simulation substitutes its own, transparently to translators.
 """
 
-from __future__ import annotations
-
 import queue
 import random
 import signal

@@ -5,8 +5,6 @@ next call would go to a dead connection and fail. The call must wait above the g
 may already have chosen to make it under a lock that is gone.
 """
 
-from __future__ import annotations
-
 import math
 
 from ..graph import children_first

@@ -3,8 +3,6 @@
 Tests replace `Disk` with an object that records calls or injects failures.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import struct

@@ -1,7 +1,5 @@
 """The background tasks of a graph. They share one task group; a group per fop would cost 10 to 20 times as much."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import sys

@@ -1,7 +1,5 @@
 """Requests to all disks below a node. They bypass the clusters, and a server passes them on to its own disks."""
 
-from __future__ import annotations
-
 import errno
 import re
 from collections.abc import Iterable

@@ -8,8 +8,6 @@ A node with one child may be bound to that child's fops, and may keep its resolv
 together (`metered_with`), the child first.
 """
 
-from __future__ import annotations
-
 import errno
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Mapping, Sequence

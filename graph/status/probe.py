@@ -4,8 +4,6 @@
 problems of the nodes. All of them know a node only by the protocols of `volgraph.graph.admin`.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 from collections import Counter, defaultdict

@@ -4,8 +4,6 @@ Everything that shows a problem to the user goes through this module: `status`, 
 code reads the result. The input may come from a peer, so commands are quoted and control characters are escaped.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import shlex

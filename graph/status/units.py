@@ -4,8 +4,6 @@ A client cannot know how a server is run, so its remedies are commands on the se
 units in a file beside the clients' spec, one `HOST UNIT` per line. Readers skip any other line.
 """
 
-from __future__ import annotations
-
 import os
 import re
 

@@ -1,7 +1,5 @@
 """Replica 3 with an arbiter, created by a real glusterd: the third brick has every entry but no data."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

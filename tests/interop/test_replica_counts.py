@@ -1,7 +1,5 @@
 """A real GlusterFS client on a mirror in which one replica of each file is an arbiter."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path

@@ -7,8 +7,6 @@ An application holds the locks that its replies granted. Two may believe that th
 can be lost with its connections before the holder notices. Only one of them may then write through its fd.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import os

@@ -1,7 +1,5 @@
 """Attribute changes for fault sweeps."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Awaitable, Callable
 

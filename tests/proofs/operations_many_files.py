@@ -1,7 +1,5 @@
 """Changes of several small files, which a heal repairs together."""
 
-from __future__ import annotations
-
 import os
 
 from volgraph.graph import ROOT_GFID, Fd, Gfid, Loc, Translator

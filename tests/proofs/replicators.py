@@ -8,8 +8,6 @@ Times are CPU seconds, without shrinking. The run fails if a correct version doe
 bugs that are missed are not exactly those in `MISSED`.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """A minimal leaf translator, with one synchronous and one asynchronous fop."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import anyio.lowlevel

@@ -1,7 +1,5 @@
 """`ChangeHook`: one method around every fop that removes a directory entry or changes the contents of a file."""
 
-from __future__ import annotations
-
 import errno
 import os
 import posixpath

@@ -10,8 +10,6 @@ A reload also calls `save_listings`, because a directory offset means nothing to
 that have been unlinked, because no next child can open them.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """`Files`: the path-based API of a volume, for a translator to use on a node below it."""
 
-from __future__ import annotations
-
 from volgraph.errors import StrPath
 from volgraph.graph import Call, Graph, Iatt, Loc, Translator
 from volgraph.graph.graph import Branch

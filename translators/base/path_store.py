@@ -11,8 +11,6 @@ One put of a log entry commits a change. No put has to be atomic, because an obj
 while the committed index refers to data in it.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 from collections import OrderedDict

@@ -1,7 +1,5 @@
 """`PathTracker`: a translator that knows the path of each object, although fops carry only gfids and single names."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Comparison and intersection of permissions, for mirrors and pools that join directory trees."""
 
-from __future__ import annotations
-
 import stat
 from functools import reduce
 from operator import and_, or_

@@ -4,8 +4,6 @@ A merged directory receives the entries of every tree. Files that only their dir
 a more open directory of the same name, so such directories are restricted before anything is copied.
 """
 
-from __future__ import annotations
-
 import errno
 import posixpath
 import stat

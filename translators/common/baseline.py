@@ -11,8 +11,6 @@ GlusterFS fops:
 Only root and internal calls may use the key. GlusterFS bricks do not support it, and so have no baselines.
 """
 
-from __future__ import annotations
-
 import errno
 import struct
 from typing import Protocol

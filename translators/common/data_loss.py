@@ -1,7 +1,5 @@
 """What a volume knows, without I/O, about data that it may have lost. A server advertises it to its clients."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ The kernel always assigns the lowest free number. The highest numbers below the 
 that is held for long may take them, so the descriptors in use need not be counted.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from enum import IntEnum

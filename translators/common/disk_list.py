@@ -1,7 +1,5 @@
 """The disk ids and the disk list of a pool. `volgraph init` reads them too, to recognize a directory that is in use."""
 
-from __future__ import annotations
-
 import errno
 import json
 from collections.abc import Collection

@@ -8,8 +8,6 @@ The format has had no cryptographic review. Only `read_secret` does I/O. `crypto
 this module can be imported without it.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

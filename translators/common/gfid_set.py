@@ -1,7 +1,5 @@
 """A set of gfids that takes about 17 bytes for each, where a `set` takes over 100. A heal may have millions."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, MutableSet
 from itertools import islice

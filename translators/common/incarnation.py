@@ -4,8 +4,6 @@ A server starts a new incarnation of a volume when the server starts or reloads,
 request by `END_INCARNATION_KEY`. No id is used twice.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 
 INCARNATION_BYTES = 8

@@ -15,8 +15,6 @@ The last two act on the root and name their object in xdata (`page_of`, `part_of
 outlives the directory. An entry for such a journal names the directory itself (`addressed_to`).
 """
 
-from __future__ import annotations
-
 import errno
 import struct
 from base64 import urlsafe_b64decode

@@ -1,7 +1,5 @@
 """Diagnosis of a directory that is missing, or whose disk is not mounted."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

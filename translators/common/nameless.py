@@ -7,8 +7,6 @@ Both requests address the virtual xattr `NAMELESS_KEY` of the root, and have a g
 - removexattr removes that file if it is nameless and not open, and otherwise does nothing.
 """
 
-from __future__ import annotations
-
 import errno
 import struct
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ The wire, the control and reload sockets and the format file of a strict brick a
 would be wrong with mixed versions, because every host must then stop for the upgrade.
 """
 
-from __future__ import annotations
-
 import errno
 
 from volgraph.graph.status import refusal

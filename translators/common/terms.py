@@ -8,8 +8,6 @@ A brick does this in one step with the read itself, so the mirror needs neither 
     SUMMARIES_KEY   lookup             The value is a series of gfids. The reply has a `Summary` of each.
 """
 
-from __future__ import annotations
-
 import errno
 import struct
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """debug/delay-gen: injects delays into selected fops."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Concatenate
 

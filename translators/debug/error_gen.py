@@ -1,7 +1,5 @@
 """debug/error-gen: injects errors into selected fops."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Concatenate
 

@@ -1,7 +1,5 @@
 """Option types that select fops by name, optionally with a rate, and the trigger file that activates a node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 

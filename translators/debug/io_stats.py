@@ -1,7 +1,5 @@
 """debug/io-stats: keeps a profile of its subtree."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, ClassVar
 
 import attrs

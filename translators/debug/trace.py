@@ -1,7 +1,5 @@
 """debug/trace: logs one line per fop."""
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence

@@ -4,8 +4,6 @@
 identifies the key that a child was encrypted with, and keeps the node offline unless that is the spec's key.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import lru_cache, partial

@@ -1,7 +1,5 @@
 """features/index: a no-op, so that stock volfiles load. The bricks keep the heal index themselves."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 import attrs

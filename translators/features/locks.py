@@ -1,7 +1,5 @@
 """features/locks: lock options for a brick. The bricks keep the lock table themselves."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 import attrs

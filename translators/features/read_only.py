@@ -1,7 +1,5 @@
 """features/read-only: a volume that clients can read and lock, but not change."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Awaitable, Callable

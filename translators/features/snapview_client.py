@@ -1,7 +1,5 @@
 """features/snapview-client: a no-op, so that volumes with snapshots load."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 import attrs

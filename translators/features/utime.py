@@ -1,7 +1,5 @@
 """features/utime: stamps every change with this client's time."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """No-op stubs for performance translators and other GlusterFS types, so that stock volfiles load."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 import attrs

@@ -1,7 +1,5 @@
 """performance/read-ahead: fetch the next part of a file while the caller reads it sequentially."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """performance/write-behind: acknowledge writes before the child does, so that several share a round trip."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence

@@ -15,8 +15,6 @@ Other packages import only the names below. Each module is loaded on first use, 
 server. To manage a node, use the protocols `Remote` and `Listening` of `volgraph.graph.admin`.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 

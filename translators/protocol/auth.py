@@ -9,8 +9,6 @@ must accept the client.
 A rule that cannot take effect never stops a server from starting. It is reported with the prefix `SECURITY`.
 """
 
-from __future__ import annotations
-
 import errno
 import hmac
 import ipaddress

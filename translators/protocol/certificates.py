@@ -4,8 +4,6 @@ The standard library decodes only a peer's certificate, so this module reads the
 only for warnings: OpenSSL decides what is accepted.
 """
 
-from __future__ import annotations
-
 import binascii
 import os
 import re

@@ -6,8 +6,6 @@
   that a replica missed.
 """
 
-from __future__ import annotations
-
 import errno
 import struct
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence

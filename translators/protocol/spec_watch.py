@@ -1,7 +1,5 @@
 """protocol/spec-watch: follows glusterd's change notifications and switches to the volume's new spec."""
 
-from __future__ import annotations
-
 import errno
 import math
 from collections.abc import Sequence

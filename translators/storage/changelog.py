@@ -10,8 +10,6 @@ stores most files on only some of its replicas, most files have this value, and 
 forever.
 """
 
-from __future__ import annotations
-
 import errno
 import struct
 from abc import ABC, abstractmethod

@@ -8,8 +8,6 @@ The healer asks its children themselves for `DirectCopying`. Any translator in b
 misses no fop.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping
 

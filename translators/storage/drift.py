@@ -8,8 +8,6 @@ A stamp is written before the reply to its change, so a killed process has stamp
 already differs from its stamp is not stamped again, because that would hide the edit.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import contextmanager

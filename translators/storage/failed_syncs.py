@@ -7,8 +7,6 @@ Until the file is rewritten or emptied, the brick lists it in the dirty index, r
 fails every sync by which a mirror would take it for durable.
 """
 
-from __future__ import annotations
-
 import errno
 
 from volgraph.graph import ROOT_GFID, Call, Gfid

@@ -4,8 +4,6 @@ A brick drops a lock when the connection that took it is lost. The holder must t
 to reacquire them or to invalidate their fds. Ranges split and merge by the same rules as in a brick's lock table.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 

@@ -21,8 +21,6 @@ it, and when it is granted a lock that others are still waiting for. Each lock c
 queue from an abandoned lock without polling. Each request causes at most one notice per `Lock.move_interval`.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 from abc import ABC, abstractmethod

@@ -5,8 +5,6 @@ it. A part holds the pre-image: the object that was at that name before the firs
 journaled in the same way, under the empty name. So is the tombstone of a removed object, under its `tombstone_id`.
 """
 
-from __future__ import annotations
-
 import errno
 from abc import ABC, abstractmethod
 from bisect import bisect_right

@@ -13,8 +13,6 @@ passes: it may have made the file read-only while it was open for writing, as gi
 anyway. (NFS servers do the same.) Any other caller that has lost permission in the meantime is refused.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat as mode_bits

@@ -13,8 +13,6 @@ Many gfids share a mark. The first two bytes of a gfid select a *word*, and the 
 that one client creates in a row share a word, and so do those in one handle directory of a posix brick.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 

@@ -1,7 +1,5 @@
 """Bricks that cannot keep file owners or are full, whether they are local or behind servers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ reaches a leaf. The clusters' records on its root are held in memory instead, so
 as it would on first use. Local bricks also skip their own initialization and recovery; see `OpenOptions.dry_run`.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Mapping
 from functools import partial

@@ -1,7 +1,5 @@
 """Healing every mirror of a graph, and those behind its servers, until no more progress is possible."""
 
-from __future__ import annotations
-
 import errno
 import math
 import posixpath

@@ -1,7 +1,5 @@
 """`Admin`: everything that the commands can do to a volume besides using its files."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import ClassVar

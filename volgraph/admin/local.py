@@ -1,7 +1,5 @@
 """`LocalAdmin`: the `Admin` of a graph whose nodes run in this process."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Changing the members of a cluster: accept a new disk, forget a lost one, or eject one to unplug it."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Awaitable, Callable, Collection

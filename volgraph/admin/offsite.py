@@ -1,7 +1,5 @@
 """Restoring from an off-site copy, and its report as JSON."""
 
-from __future__ import annotations
-
 import errno
 import posixpath
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Maintenance of pools such as `cluster/unify`: consistency checks (`Checkable`) and file migration (`Rebalancing`)."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Collection, Iterable, Mapping
 

@@ -1,7 +1,5 @@
 """Reports of pending heals, with paths and the versions of each conflict. They change nothing."""
 
-from __future__ import annotations
-
 import errno
 import posixpath
 from collections.abc import Callable, Collection, Iterable

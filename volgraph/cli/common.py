@@ -4,8 +4,6 @@ A command's coroutine runs until it returns or a signal stops it. Output is draw
 installed, and is plain text otherwise.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import errno

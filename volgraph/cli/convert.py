@@ -1,7 +1,5 @@
 """convert: change the stored mode of a volume's mirrors to or from `strict-writes`."""
 
-from __future__ import annotations
-
 import argparse
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """cp: copy files and directories into a volume, out of it, or from one volume to another."""
 
-from __future__ import annotations
-
 import argparse
 import errno
 import glob

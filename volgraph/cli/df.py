@@ -1,7 +1,5 @@
 """df: report the space usage of volumes."""
 
-from __future__ import annotations
-
 import argparse
 import json
 from typing import Any

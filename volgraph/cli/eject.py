@@ -1,7 +1,5 @@
 """eject: release the disk of one replica, so that it can be unplugged."""
 
-from __future__ import annotations
-
 import argparse
 import logging
 from typing import Any

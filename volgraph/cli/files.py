@@ -1,7 +1,5 @@
 """ls, tree, cat, stat, mkdir, mv, rm: files and directories inside volumes."""
 
-from __future__ import annotations
-
 import argparse
 import errno
 import os

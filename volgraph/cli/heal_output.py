@@ -3,8 +3,6 @@
 The text has one line per object, or per finding of a `cluster/unify`, and the commands that resolve each problem.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import os

@@ -4,8 +4,6 @@ Each check and each heal opens the volume again. The command therefore reaches a
 the exit of the bricks' owner, and is never itself a client that has yet to reconnect.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

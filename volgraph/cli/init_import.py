@@ -4,8 +4,6 @@ A brick's root has one `Label` for each cluster above it. Nothing here writes to
 left to the clusters, which decide as they would have with the lost spec.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections import defaultdict

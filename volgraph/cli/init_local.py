@@ -1,7 +1,5 @@
 """The members of `init` that are directories of this machine: their checks, sizes and permissions. Linux only."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -1,7 +1,5 @@
 """The specs that `init` writes: one for the volume, and one for the server of each remote member."""
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import posixpath

@@ -1,7 +1,5 @@
 """keygen: create a key file."""
 
-from __future__ import annotations
-
 import argparse
 import errno
 import os

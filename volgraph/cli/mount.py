@@ -1,7 +1,5 @@
 """mount: make a volume available as a directory."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

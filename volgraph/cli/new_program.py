@@ -1,7 +1,5 @@
 """new --program: templates for a program that saves a file, and for its power-loss test."""
 
-from __future__ import annotations
-
 PYPROJECT = """\
 [build-system]
 requires = ["setuptools>=61"]

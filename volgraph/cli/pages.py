@@ -5,8 +5,6 @@ To write the pages of all built-in types into a directory:
     python -m volgraph.cli.pages DIR
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 import sys

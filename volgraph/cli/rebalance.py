@@ -1,7 +1,5 @@
 """drain and balance: migrate files between the disks of a `cluster/unify` while it is in use."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

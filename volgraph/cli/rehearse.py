@@ -1,7 +1,5 @@
 """rehearse: simulate failures of a spec's servers and disks."""
 
-from __future__ import annotations
-
 import argparse
 import json
 from typing import Any

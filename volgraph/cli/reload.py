@@ -1,7 +1,5 @@
 """reload: apply an edited spec to the processes that run it. Those processes are started with `run_service`."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import errno

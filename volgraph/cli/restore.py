@@ -1,7 +1,5 @@
 """restore: copy files, or the whole volume, back from its off-site copy."""
 
-from __future__ import annotations
-
 import argparse
 import errno
 import json

@@ -1,7 +1,5 @@
 """serve: export the volumes of a spec to other machines."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import textwrap

@@ -1,7 +1,5 @@
 """check, show, explain: inspect specs and translator types without opening a volume."""
 
-from __future__ import annotations
-
 import argparse
 import inspect
 import sys

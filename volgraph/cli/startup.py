@@ -6,8 +6,6 @@ The collector is paused for short commands. It would scan new objects repeatedly
 takes a tenth of a short command's time and frees almost nothing.
 """
 
-from __future__ import annotations
-
 import atexit
 import codecs
 import errno

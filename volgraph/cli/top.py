@@ -1,7 +1,5 @@
 """top: show the live profile of the processes that run a volume."""
 
-from __future__ import annotations
-
 import argparse
 import errno
 import json

@@ -1,7 +1,5 @@
 """trash: list, restore or permanently remove what a `features/trash` node has kept."""
 
-from __future__ import annotations
-
 import argparse
 import errno
 import json

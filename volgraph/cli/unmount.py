@@ -1,7 +1,5 @@
 """unmount: unmount a volume."""
 
-from __future__ import annotations
-
 import argparse
 import errno
 import os

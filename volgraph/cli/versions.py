@@ -1,7 +1,5 @@
 """versions: list conflict copies, with the commands that restore or remove them."""
 
-from __future__ import annotations
-
 import argparse
 import errno
 import os

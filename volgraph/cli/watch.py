@@ -1,7 +1,5 @@
 """watch: print the paths that may have changed."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

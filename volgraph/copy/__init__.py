@@ -6,8 +6,6 @@
 The names are imported lazily: every `Volume` can copy trees, but few do.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 

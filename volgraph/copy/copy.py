@@ -12,8 +12,6 @@ within one budget of bytes in flight (see `Budget`). A file that replaces anothe
 files could otherwise use up the space that was checked for it.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat as mode_bits

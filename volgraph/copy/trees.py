@@ -7,8 +7,6 @@ contents. If the disk then filled up, both versions would be lost. So a copy tha
 in doubt, it is attempted.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import os

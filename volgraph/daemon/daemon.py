@@ -3,8 +3,6 @@
 `monitored` and `kept` run the tasks that a `Plan` selects. A mount runs fewer of them, with `start_mount_tasks`.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import socket

@@ -18,8 +18,6 @@ Each event is one record, so the terminal, a log file and `--on-event` all repor
 | verified | mirror, healed, conflicts |
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import posixpath

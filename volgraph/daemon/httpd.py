@@ -6,8 +6,6 @@ machine and read through a visitor's browser, which would send that name as the 
 may send no Host header, since no browser omits it. A page that reveals nothing private can be exempted.
 """
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 from collections.abc import Awaitable, Callable, Collection, Mapping

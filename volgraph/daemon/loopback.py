@@ -4,8 +4,6 @@ A listener binds a loopback port. It publishes the port and two secrets in a mar
 which ends with the process. Any local user can reach the port, so each side first sends one of the secrets.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import re

@@ -4,8 +4,6 @@ They are served under any host name, so a page of another site may be able to re
 label contains a path or an address.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from itertools import accumulate

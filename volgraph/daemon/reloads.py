@@ -9,8 +9,6 @@ the process reads its own. Other systems use `loopback` under the same names.
 first. The profile ends with that connection, and so also if `top` is killed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import hashlib

@@ -7,8 +7,6 @@ Several processes may have that schedule: the one that gets the `ScrubLease` scr
 A scrub is also due when a brick advises one after a power loss, with or without a schedule.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import math

@@ -4,8 +4,6 @@ A standby polls the owner's status, as `volgraph status` does, and derives the e
 an owner of any kind and version, but misses whatever begins and ends between two polls.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import math

@@ -1,7 +1,5 @@
 """The profile of a running process, as `volgraph top`, the status page and the metrics present it."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

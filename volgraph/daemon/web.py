@@ -3,8 +3,6 @@
 `/` serves `browser/index.html`, whose script polls `/health.json` and `/profile.json`. `/metrics` is for Prometheus.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import math

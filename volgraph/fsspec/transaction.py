@@ -4,8 +4,6 @@ A context variable records which blocks a call is in. So a transaction covers th
 threads that zarr and dask run for it, but no other thread or task, whichever file system that uses.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import posixpath

@@ -4,8 +4,6 @@ To the application these calls write to a file, so they must change nothing but 
 but that to write it. Where a rename cannot achieve that, an upload raises `InPlaceOnly` before it changes the target.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """URLs, paths and storage options of the fsspec file system."""
 
-from __future__ import annotations
-
 import errno
 import os
 import posixpath

@@ -4,8 +4,6 @@ Some of the application's arguments, and the thread or task on whose behalf a ca
 frames. This module also defers termination signals while a transaction ends.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

@@ -4,8 +4,6 @@ A request is a header and a body. A reply is a header and a body built by `entry
 here.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from enum import IntEnum

@@ -6,8 +6,6 @@ reading. The old leader then stays with its fop, so that anything that the fop e
 scope, also exits in it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

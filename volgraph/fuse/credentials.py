@@ -5,8 +5,6 @@ fop cannot carry capabilities, so a request that the bricks refuse is repeated a
 kernel has then decided that they suffice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import attrs

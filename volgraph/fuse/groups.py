@@ -5,8 +5,6 @@ all. Only the groups that a request's objects name can decide it, so a refused r
 its user: the bricks still check it against current attributes, and the user owns what it creates.
 """
 
-from __future__ import annotations
-
 import errno
 import stat
 

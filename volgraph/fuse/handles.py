@@ -5,8 +5,6 @@ the heal. Only a directory knows that an entry is gone. So an object counts as e
 it, and every component of that path is looked up.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import AsyncGenerator

@@ -1,7 +1,5 @@
 """The inode table: the objects, cached directory entries and open files that the kernel knows."""
 
-from __future__ import annotations
-
 import errno
 import marshal
 import os

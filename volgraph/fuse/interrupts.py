@@ -12,8 +12,6 @@ A process that exits during such a wait could not be killed, and would block a s
 flushes, so they are abandoned too, but keep waiting.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 

@@ -4,8 +4,6 @@ Root mounts by system call, and ordinary users through fusermount3. Queries of t
 point, whose server may be dead or be this process.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

@@ -4,8 +4,6 @@ The mount keeps these results itself, although the kernel could cache the first 
 notification per name before each lock, and its listings never expire.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -3,8 +3,6 @@
 Nothing is known about a process that has exited, or that runs outside the mount's PID namespace.
 """
 
-from __future__ import annotations
-
 import os
 from functools import cache
 

@@ -10,8 +10,6 @@ Files are compared by path, because a `stat` of the caller's files could block o
 A shell's `>` shows neither sign; the brick rescues such a file if it was just added out of band.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import os

@@ -5,8 +5,6 @@ also fetches the expired entries that it will probably ask for next. Like the en
 `--cache` seconds after they were fetched. Any change, notification or lock discards them all.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from itertools import islice
 

@@ -5,8 +5,6 @@ an xattr of the mount point. The mount process reports it because that process h
 of its replicas.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

@@ -3,8 +3,6 @@
 Most objects have none of them. Values are never cached: an xattr that exists is read with a getxattr.
 """
 
-from __future__ import annotations
-
 from attrs import define, field
 
 from volgraph.graph import Gfid, Xdata

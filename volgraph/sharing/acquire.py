@@ -1,7 +1,5 @@
 """Ownership of a volume's bricks: acquiring them, attaching to their owner, or waiting to take them over."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import AsyncIterator, Callable

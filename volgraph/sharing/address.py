@@ -1,7 +1,5 @@
 """Where the owner of a brick listens: inside the brick if possible, otherwise in a directory of its user."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Iterator

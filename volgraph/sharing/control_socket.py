@@ -4,8 +4,6 @@ A process without clients pays only for the sockets: the server code is imported
 brick creates and removes its socket file where it makes its other system calls, because its disk may hang.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -4,8 +4,6 @@ An option type only parses text. So a value is formatted by trying the usual spe
 back to it. No error message contains a value, since it may be a secret.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import suppress

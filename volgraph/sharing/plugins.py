@@ -4,8 +4,6 @@ A second process that opens a volume uses the translators of the first, so plugi
 in both. Any plugin setting may be a secret, so they are compared by hash and never appear in messages.
 """
 
-from __future__ import annotations
-
 import ast
 import hashlib
 import inspect

@@ -6,8 +6,6 @@ only if `volgraph keep` does not start, or cannot build the graph from a spec an
 application's modules there would run its start-up code, which may open the volume.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -1,7 +1,5 @@
 """`Connection`: what a `VolumeSync` has open in one process."""
 
-from __future__ import annotations
-
 import errno
 import gc
 from collections.abc import Awaitable, Callable, Iterable

@@ -1,7 +1,5 @@
 """`ChangesSync`: the blocking iterator of `VolumeSync.watch`."""
 
-from __future__ import annotations
-
 from typing import AnyStr, Self
 
 from ..vfs.watch import Changes

@@ -1,7 +1,5 @@
 """What the checks share: error attribution, `CheckFailed`, building the stack under test, and shrinking."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

@@ -10,8 +10,6 @@ of a scenario is a scenario, and shrinking can drop steps freely.
 `check_translator` runs scenarios in the other `positions` too, with restores where the stack has a trash or a follower.
 """
 
-from __future__ import annotations
-
 import random
 import re
 import stat

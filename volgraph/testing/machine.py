@@ -5,8 +5,6 @@ acknowledged data or an error. Between two heals at most one brick fails on its 
 could reach split-brain. Faults of all bricks together are allowed at any time.
 """
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import copy

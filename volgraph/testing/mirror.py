@@ -1,7 +1,5 @@
 """The volume behind the pytest fixture `mirror`: two in-memory replicas, either of which can be taken offline."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

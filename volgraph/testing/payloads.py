@@ -1,7 +1,5 @@
 """The test data that the kit writes to files, and compact ways to show it in a report."""
 
-from __future__ import annotations
-
 from random import Random
 
 ALPHABET = bytes(range(256))

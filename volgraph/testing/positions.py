@@ -1,7 +1,5 @@
 """The stacks in which the kit places a translator: in a mirror, behind a server, and above and below other types."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from importlib.util import find_spec

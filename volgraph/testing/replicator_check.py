@@ -1,7 +1,5 @@
 """`check_replicator`: run the other checks that apply to a replicator, starting with those that find the most."""
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ Only afr is known to store equal files and a changelog on its bricks. Any other 
 what its callers observe, and healed only if it is `Healable`. A check lists what it omits in its result's `left_out`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 import attrs

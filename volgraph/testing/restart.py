@@ -1,7 +1,5 @@
 """Simulate a process restart: build a stopped stack again, over the same storage."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

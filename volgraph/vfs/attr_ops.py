@@ -1,7 +1,5 @@
 """The `Volume` methods that read and change attributes. They behave like their namesakes in `os`."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 Bricks overlap if they would share files: equal or nested directories, or two clients of one export.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple

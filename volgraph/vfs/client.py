@@ -1,7 +1,5 @@
 """The client side of an open volume: the identity of its calls, and how it winds fops."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

@@ -1,7 +1,5 @@
 """Open files of a volume. They are binary and unbuffered: a write returns when the top translator has replied."""
 
-from __future__ import annotations
-
 import errno
 import io
 import os

@@ -10,8 +10,6 @@
 - A change that was not made is repeated after the outage. If it fails for good, `nothing_changed` is true.
 """
 
-from __future__ import annotations
-
 import errno
 import inspect
 import os

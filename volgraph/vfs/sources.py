@@ -1,7 +1,5 @@
 """The data of a `put`, as a sequence of buffers: from bytes, a binary file object or a stream."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Iterable, Iterator
 from contextlib import closing

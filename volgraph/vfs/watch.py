@@ -9,8 +9,6 @@ notifications for unknown gfids are dropped:
 Paths in this module are relative to the watched one: `TOP`, b"/a", b"/a/b".
 """
 
-from __future__ import annotations
-
 import errno
 import posixpath
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator

@@ -1,7 +1,5 @@
 """An open mirror logs when a replica goes offline or returns, and its errors name the nodes that are down."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import math

@@ -1,7 +1,5 @@
 """A conflict copy that a heal saved is reported until the operator removes or renames it."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """`forget` checks that the remaining replicas are complete, also while a client has the mirror open."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

@@ -1,7 +1,5 @@
 """`volgraph drain`, `balance` and `forget` on the disks of a unify, from the command line."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from shutil import rmtree
 

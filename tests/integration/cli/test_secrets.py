@@ -1,7 +1,5 @@
 """Secret options, and the parameters that fill them, appear in no output except a converted spec."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

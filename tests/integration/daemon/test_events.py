@@ -1,7 +1,5 @@
 """The events that a keeper emits for its mirror, each of them once."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import re

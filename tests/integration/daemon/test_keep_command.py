@@ -1,7 +1,5 @@
 """`volgraph keep` as a process: startup, notifications and exit."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

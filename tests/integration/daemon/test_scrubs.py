@@ -1,7 +1,5 @@
 """Scheduled scrubs, whose schedule survives a restart. Time is virtual."""
 
-from __future__ import annotations
-
 import errno
 import logging
 from collections.abc import Awaitable, Callable

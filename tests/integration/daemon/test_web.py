@@ -1,7 +1,5 @@
 """The status page, its JSON and its metrics, also in a real browser. No other origin may read them."""
 
-from __future__ import annotations
-
 import errno
 import http.client
 import json

@@ -1,7 +1,5 @@
 """Behaviour that users of GlusterFS's replication know, most of it from GlusterFS's own regression tests."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -1,7 +1,5 @@
 """The table of docs/guide/default-rules.md, cell by cell: what is possible happens, and the rest is refused."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable, Collection, Coroutine, Sequence
 from typing import Any

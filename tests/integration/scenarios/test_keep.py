@@ -1,7 +1,5 @@
 """`volgraph keep` heals a mirror whose server restarts repeatedly under another client's workload."""
 
-from __future__ import annotations
-
 import random
 import re
 import signal

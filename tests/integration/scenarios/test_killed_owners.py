@@ -3,8 +3,6 @@
 No acknowledged write is lost, no line is torn or duplicated, and the replicas end up equal.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

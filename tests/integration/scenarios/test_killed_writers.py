@@ -1,7 +1,5 @@
 """A client killed in mid-change over real sockets loses no acknowledged write, and leaves a changelog to heal from."""
 
-from __future__ import annotations
-
 import os
 import random
 import select

@@ -1,7 +1,5 @@
 """Replica counts by file pattern, through the commands: three disks, three replicas of PDFs and two of the rest."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 

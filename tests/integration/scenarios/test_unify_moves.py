@@ -1,7 +1,5 @@
 """Clients write numbered records to open files while `volgraph drain` moves them between disks."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable

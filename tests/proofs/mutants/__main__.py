@@ -11,8 +11,6 @@ One historical bug cannot be planted. F25 (a policy decides a split-brain by siz
 applies by default, so a split-brain waits for the operator.
 """
 
-from __future__ import annotations
-
 import time
 
 import attrs

@@ -1,7 +1,5 @@
 """Planted bugs in arbiters and per-file replica counts."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from typing import Any

@@ -3,8 +3,6 @@
 The model of batches refutes these wrong versions and some more. Here they are planted in the real code.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import random

@@ -1,7 +1,5 @@
 """Planted bugs below cluster/afr: a brick's listings and locks, and a client's ping timeout."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Iterator

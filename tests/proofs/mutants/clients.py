@@ -8,8 +8,6 @@
 A connection may lose or refuse fops as `FaultInjector` does, and may be slow: then fops overtake each other.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from contextlib import asynccontextmanager

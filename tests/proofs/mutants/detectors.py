@@ -1,7 +1,5 @@
 """Detectors for planted bugs: a fault sweep of an operation or of a heal, or a short scenario."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager
 from functools import partial

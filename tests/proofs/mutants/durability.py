@@ -1,7 +1,5 @@
 """Planted bugs in the durability of a change and of its pending counters."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any

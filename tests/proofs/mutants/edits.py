@@ -1,7 +1,5 @@
 """Planted bugs in distinguishing an out-of-band edit from damage, a rollback or an unfinished write."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from unittest import mock
 

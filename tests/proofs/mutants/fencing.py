@@ -1,7 +1,5 @@
 """Planted bugs in the fencing of stragglers."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """Planted bugs in the choice of heal sources and sinks, and in the blame of offline and new replicas."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress

@@ -1,7 +1,5 @@
 """Planted bugs in how a brick handles its host: widened modes, descriptors, snapshots and a hung disk."""
 
-from __future__ import annotations
-
 import errno
 import gc
 import shutil

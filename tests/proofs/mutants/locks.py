@@ -1,7 +1,5 @@
 """Planted bugs in locking: leaks, missing exclusion, deadlocks and application locks."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager

@@ -1,7 +1,5 @@
 """Planted bugs in what follows a failed sync, and in an fsync after a power loss."""
 
-from __future__ import annotations
-
 from functools import partial
 from unittest import mock
 

@@ -3,8 +3,6 @@
 The model of marks refutes the same wrong versions. Here they are planted in the real code.
 """
 
-from __future__ import annotations
-
 import errno
 import random
 from contextlib import asynccontextmanager, nullcontext, suppress

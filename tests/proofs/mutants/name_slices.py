@@ -1,7 +1,5 @@
 """Planted bugs in the recovery and heal of a large directory (rules 49 to 52). The model refutes the same versions."""
 
-from __future__ import annotations
-
 from contextlib import asynccontextmanager
 from unittest import mock
 

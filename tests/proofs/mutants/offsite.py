@@ -1,7 +1,5 @@
 """Planted bugs in the history of features/follow: dates, expiry and copies on the target."""
 
-from __future__ import annotations
-
 import math
 from contextlib import closing
 from itertools import chain, repeat

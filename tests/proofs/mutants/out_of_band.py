@@ -1,7 +1,5 @@
 """Planted bugs in the handling of replicas that were edited out of band, omitted from the spec or rolled back."""
 
-from __future__ import annotations
-
 import copy
 import errno
 import os

@@ -1,7 +1,5 @@
 """Planted bugs in `put`: the simpler designs that seem to work."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import anyio

@@ -1,7 +1,5 @@
 """Planted bugs in lookups, reads and the choice of the read replica."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Awaitable, Callable, Iterator

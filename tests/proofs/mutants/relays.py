@@ -1,7 +1,5 @@
 """Planted bugs in the transport of strict trees: one or two for each of its four rules."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import anyio

@@ -3,8 +3,6 @@
 The models of slices and ties refute the same wrong versions. Here they are planted in the real code.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from contextlib import asynccontextmanager, contextmanager, suppress

@@ -1,7 +1,5 @@
 """Planted bugs in the reads of a sole owner: each drops one condition of rule 60. The mirror reads from `a`."""
 
-from __future__ import annotations
-
 import errno
 import os
 from contextlib import asynccontextmanager, suppress

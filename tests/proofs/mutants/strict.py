@@ -4,8 +4,6 @@ Each is found by the simulation's check of linearizability and progress, in a sc
 `tests.support.simulation.schedules`. S25 to S27, for silent replicas, are in `fencing`.
 """
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 from functools import partial
 from unittest import mock

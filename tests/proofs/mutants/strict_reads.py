@@ -4,8 +4,6 @@ Most are found by the check of linearizability, in a schedule of `tests.support.
 no short schedule reaches, and those of storage/posix, are set up directly on a brick.
 """
 
-from __future__ import annotations
-
 import tempfile
 from contextlib import contextmanager
 from functools import partial

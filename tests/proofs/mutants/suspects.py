@@ -1,7 +1,5 @@
 """Planted bugs in the handling of replicas that lost power."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager

@@ -1,7 +1,5 @@
 """Planted bugs in transactions: quorum, participants and the changelog."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager

@@ -4,8 +4,6 @@ Each is detected by the regression scenario of its rule. The no-bug controls are
 scenarios with the same arguments.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial

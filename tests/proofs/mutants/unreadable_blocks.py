@@ -1,7 +1,5 @@
 """Planted bugs in the rules of strict-writes for unreadable blocks (30 and 31)."""
 
-from __future__ import annotations
-
 from functools import partial
 from unittest import mock
 

@@ -3,8 +3,6 @@
 Both replace the disk of the blocking seam: `seams.blocking.disk = FailingDisk()`.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

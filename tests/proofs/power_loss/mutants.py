@@ -6,8 +6,6 @@ Each mutant breaks one function of storage/posix, and names the workloads in whi
 unbroken brick passes them all.
 """
 
-from __future__ import annotations
-
 import tempfile
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator

@@ -1,7 +1,5 @@
 """The crash oracle: which states of a brick are legal, given what it had synced. It does no I/O."""
 
-from __future__ import annotations
-
 import itertools
 import stat as mode_bits
 from collections import Counter

@@ -1,7 +1,5 @@
 """Run fops on a brick with a recording disk, and record the state and the durability guarantee after each."""
 
-from __future__ import annotations
-
 import errno
 import os
 import tempfile

@@ -8,8 +8,6 @@ records the number of the current one. Every earlier fop must have taken effect,
 all. The same fops run on a reference brick to compute the expected state.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import random

@@ -8,8 +8,6 @@ survives. After a power loss, a legal subset of the unsynced effects survives. T
 keep all that was synced. Anything else may be old or new, but each object's gfid, handle and entries must agree.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

@@ -1,7 +1,5 @@
 """A snapshot of a brick's visible state, read through its fops."""
 
-from __future__ import annotations
-
 import stat as mode_bits
 from typing import Any
 

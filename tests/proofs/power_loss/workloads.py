@@ -1,7 +1,5 @@
 """The operations that make up crash workloads, and all short sequences of them."""
 
-from __future__ import annotations
-
 import errno
 import os
 import tempfile

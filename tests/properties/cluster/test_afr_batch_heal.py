@@ -1,7 +1,5 @@
 """Batched heal of small files: its cost and its invariants."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

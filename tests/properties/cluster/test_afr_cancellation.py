@@ -1,7 +1,5 @@
 """A cancelled caller leaves no partial change and no lock: a background task or the healer completes its work."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import random

@@ -3,8 +3,6 @@
 A heal must merge the trees, or report a conflict that the operator can resolve. No file left on either is lost.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The fast path for entry changes gives the same results as the general path, whatever the replicas reply."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 There are no out-of-band changes, so the mirror must match a single brick: no resurrected file and no conflict copy.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """A file that a heal has only partly written is never served."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

@@ -1,7 +1,5 @@
 """A child that goes online or offline at any point of a heal causes no data loss and no healer bug."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 from contextlib import suppress

@@ -8,8 +8,6 @@ A lookup may itself heal an entry, which would make the comparison trivial. So e
 replicas are read-only.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterable, Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A resyncing replica must not serve alone until its first resync has completed."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 from collections.abc import Sequence

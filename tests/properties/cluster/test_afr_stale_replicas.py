@@ -1,7 +1,5 @@
 """A stale replica receives changes, but its replies are not authoritative."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Awaitable, Callable

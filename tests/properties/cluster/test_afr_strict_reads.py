@@ -1,7 +1,5 @@
 """With `strict-reads`, reads are monotonic across all clients, whichever replicas each one reaches."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

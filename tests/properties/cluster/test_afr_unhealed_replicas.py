@@ -3,8 +3,6 @@
 The step `back` brings it online without a heal.
 """
 
-from __future__ import annotations
-
 import anyio
 import pytest
 

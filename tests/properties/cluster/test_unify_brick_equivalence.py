@@ -1,7 +1,5 @@
 """Unify behaves like a single brick. With children offline, a call may instead fail with ENOTCONN and no effect."""
 
-from __future__ import annotations
-
 import errno
 import os
 from random import Random

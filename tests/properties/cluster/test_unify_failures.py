@@ -7,8 +7,6 @@ A client with exclusive access needs fewer fops, and stores its intents elsewher
 disks, and each mode recovers the state that the other leaves.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import pickle

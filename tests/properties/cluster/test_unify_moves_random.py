@@ -1,7 +1,5 @@
 """A client changes random files while another drains the disks. A dictionary is the model."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from random import Random
 

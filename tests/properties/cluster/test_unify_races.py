@@ -1,7 +1,5 @@
 """Concurrent clients on the same disks, and cancelled callers."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -3,8 +3,6 @@
 A returning replica is active before it is healed, and may flap many times in between.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import anyio

@@ -1,7 +1,5 @@
 """nesting-transparent: a tree of mirrors behaves like one mirror, and is up exactly when its quorums are met."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Coroutine, Iterator
 from typing import Any

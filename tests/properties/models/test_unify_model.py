@@ -4,8 +4,6 @@ Once all are back, the contents match as well, and no disk has leftovers. A retu
 its backlog is replayed.
 """
 
-from __future__ import annotations
-
 import errno
 from typing import Any
 

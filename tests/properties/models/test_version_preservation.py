@@ -4,8 +4,6 @@ Files change through the volume and out of band. Disks go offline, are omitted f
 backups, and heals are killed. Each write has unique contents, which identify its version.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -1,7 +1,5 @@
 """A replica that missed a write joins the next change, whose pre-op fails on the good replica."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

@@ -3,8 +3,6 @@
 Calls may fail, but each file must end as the client left it. Few runs may leave a resurrected file or a conflict copy.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 import anyio

@@ -1,7 +1,5 @@
 """Processes share one mirror while the owner of its disks exits and is replaced, on virtual time."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 

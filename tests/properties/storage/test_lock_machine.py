@@ -35,7 +35,7 @@ class StackingRequest:
     write: bool
     reply: ReplyFuture[Any] | None = None
 
-    def excludes(self, other: "StackingRequest") -> bool:
+    def excludes(self, other: StackingRequest) -> bool:
         return (
             self.owner != other.owner
             and self.place == other.place

@@ -1,7 +1,5 @@
 """A test bench for afr: fops by path on a mirror of memory bricks, whose links can go down or delay replies."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """A test bench for distribute: fops by path, memory bricks that fail on demand, and a placement check."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager

@@ -67,7 +67,7 @@ class Ejectable(Memory, LocalDisk):
 class Link(FaultInjector):
     """Fails with EIO each query that the `fails` of its `Bricks` selects."""
 
-    bricks: "Bricks" = attrs.field(kw_only=True)
+    bricks: Bricks = attrs.field(kw_only=True)
 
     def relay(self, fop, *args, **keywords):
         name, fails = fop.__name__, self.bricks.fails

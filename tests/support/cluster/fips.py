@@ -1,7 +1,5 @@
 """A brick that computes SHA-256 checksums, as GlusterFS 10 does."""
 
-from __future__ import annotations
-
 import hashlib
 
 from volgraph import Translator

@@ -1,7 +1,5 @@
 """Mirrors over memory stores that outlive their clients, for tests of replica identities."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from typing import Any

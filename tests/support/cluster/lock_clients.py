@@ -1,7 +1,5 @@
 """Helpers for two clients of a mirror that lock the same file, in virtual time."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any

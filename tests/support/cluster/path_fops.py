@@ -1,7 +1,5 @@
 """Raw fops on any stack, by path."""
 
-from __future__ import annotations
-
 import os
 import stat
 

@@ -1,7 +1,5 @@
 """Simulate a power loss of the bricks of a mirror."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Scenarios in which a pool loses power while a rename replaces a file. One version of the file must remain."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import count
 from random import Random

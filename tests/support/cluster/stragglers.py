@@ -1,7 +1,5 @@
 """Helpers for mirrors with a straggler: a child that does not reply."""
 
-from __future__ import annotations
-
 import errno
 
 import anyio

@@ -1,7 +1,5 @@
 """A test bench for unify: fops by path, memory bricks that fail on demand, and a placement check."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import AsyncIterator, Awaitable, Sequence
 from contextlib import asynccontextmanager, suppress

@@ -3,8 +3,6 @@
 Commands and replies are NUL-terminated JSON messages on two pipes (`--remote-debugging-pipe`).
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

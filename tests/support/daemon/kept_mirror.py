@@ -1,7 +1,5 @@
 """A keeper and an application that share a mirror of served bricks, in virtual time."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 

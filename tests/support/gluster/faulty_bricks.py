@@ -25,7 +25,7 @@ class FaultyServer(ServerProcess):
     """`volgraph serve` on its own directory. A fault is active while its trigger file exists."""
 
     @classmethod
-    def of(cls, workdir: Path, name: str) -> "FaultyServer":
+    def of(cls, workdir: Path, name: str) -> FaultyServer:
         workdir.joinpath(name).mkdir()
         return cls(workdir, name, _spec(workdir, name))
 

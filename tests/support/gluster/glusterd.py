@@ -38,7 +38,7 @@ class Volume:
     """A volume of the cluster. `bricks` are its directories, in order."""
 
     name: str
-    cluster: "Cluster"
+    cluster: Cluster
     bricks: list[Path]
 
     @property

@@ -21,7 +21,7 @@ class OurServer:
 
     workdir: Path
     directory: Path
-    process: "subprocess.Popen[str]"
+    process: subprocess.Popen[str]
     port: int
 
     @property
@@ -30,7 +30,7 @@ class OurServer:
         return self.port, "brick"
 
 
-def start_process(command: list[str | Path], **options: object) -> "subprocess.Popen[str]":
+def start_process(command: list[str | Path], **options: object) -> subprocess.Popen[str]:
     """Use `start_python` in a test. A benchmark gets a new interpreter, as a user does."""
     start = start_python if "PYTEST_CURRENT_TEST" in os.environ else subprocess.Popen
     return start(command, **options)

@@ -97,7 +97,7 @@ class Daemon:
 
     name: str
     workdir: Path
-    process: "subprocess.Popen[bytes] | None" = attrs.field(default=None, init=False)
+    process: subprocess.Popen[bytes] | None = attrs.field(default=None, init=False)
 
     @property
     def volfile(self) -> Path:
@@ -275,7 +275,7 @@ class Gluster:
     workdir: Path
     _owned: ExitStack = attrs.field(factory=ExitStack, init=False)
 
-    def __enter__(self) -> "Gluster":
+    def __enter__(self) -> Gluster:
         require_gluster(self.workdir)
         return self
 

@@ -40,11 +40,11 @@ class Session:
     """The test's handle on a client process."""
 
     kind: Kind
-    process: "subprocess.Popen[str]"
+    process: subprocess.Popen[str]
 
     @classmethod
     @contextmanager
-    def started(cls, kind: Kind, volfile: Path, log: Path, bricks: Sequence[Path]) -> Iterator["Session"]:
+    def started(cls, kind: Kind, volfile: Path, log: Path, bricks: Sequence[Path]) -> Iterator[Session]:
         """Start a client. `bricks` are the directories of all children, in order."""
         command = [
             sys.executable,

@@ -1,7 +1,5 @@
 """A model of a volume as a dict of files, and random steps to compare a stack with it."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Sequence
 from typing import Any

@@ -46,7 +46,7 @@ class Disk(NamedTuple):
     data: str
     old_records: tuple[Record, ...] = ()
     old_data: tuple[str, ...] = ()
-    late: tuple["Disk", ...] = ()  # if the replica is fenced, its state after the request that it has yet to run
+    late: tuple[Disk, ...] = ()  # if the replica is fenced, its state after the request that it has yet to run
 
 
 class Link(NamedTuple):

@@ -22,7 +22,7 @@ class Endpoint:
     peer: str
     process: None = None
     receiver: Receiver = attrs.field(init=False)
-    remote: "Endpoint" = attrs.field(init=False)
+    remote: Endpoint = attrs.field(init=False)
     unsent: int = 0
     closed: bool = False
     _in_flight: deque[bytes | None] = attrs.field(factory=deque)

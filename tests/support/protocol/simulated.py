@@ -75,7 +75,7 @@ def run_with_server(
     return run(main, seed, backend).seconds
 
 
-def fails(code: int) -> "pytest.RaisesExc[OSError]":
+def fails(code: int) -> pytest.RaisesExc[OSError]:
     """Return a context manager that expects an OSError with this errno."""
     return pytest.raises(OSError, check=lambda error: error.errno == code)
 
@@ -109,7 +109,7 @@ class RawPeer:
     _connection: Connection | None = None
     _changed: ReplyFuture[None] = attrs.field(factory=ReplyFuture)
 
-    async def connect(self, server: str = "server") -> "RawPeer":
+    async def connect(self, server: str = "server") -> RawPeer:
         self._connection = await self.network.at(self.host).connect(server, PORT, self)
         return self
 

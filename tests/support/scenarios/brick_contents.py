@@ -30,7 +30,7 @@ class Object:
     """Empty if the brick uses sidecar metadata."""
 
     @property
-    def as_entry(self) -> "Object":
+    def as_entry(self) -> Object:
         """The object as a unify's namespace stores it: without contents, link count or file xattrs."""
         is_directory = self.kind == "directory"
         return attrs.evolve(self, contents="", links=0, xattrs=self.xattrs if is_directory else ())

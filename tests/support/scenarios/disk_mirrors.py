@@ -3,8 +3,6 @@
 Background heals are off, so that each test controls when a heal runs.
 """
 
-from __future__ import annotations
-
 import errno
 import functools
 import os

@@ -3,8 +3,6 @@
 python -m tests.support.scenarios.killed_healer A B METADATA CHANGES
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import signal

@@ -9,8 +9,6 @@ after each change: `write NAME BLOCK VALUE`, `make NAME`, `move OLD NEW`, `remov
 begins with `about` announces a change before it starts.
 """
 
-from __future__ import annotations
-
 import random
 import sys
 

@@ -109,7 +109,7 @@ def _files_below(directory: Path) -> list[bytes]:
 # --- the changes -------------------------------------------------------------------------------------------------
 
 
-def plan(directory: Path, seed: int = 2) -> "Plan":
+def plan(directory: Path, seed: int = 2) -> Plan:
     """Choose the changes for the tree in this directory."""
     root = os.fsencode(directory)
     files = [os.path.relpath(path, root) for path in sorted(_files_below(directory))]

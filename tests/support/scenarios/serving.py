@@ -64,10 +64,10 @@ class ServerProcess:
     name: str
     spec: str
     port: int = 0
-    process: "subprocess.Popen[bytes] | None" = None
+    process: subprocess.Popen[bytes] | None = None
 
     @classmethod
-    def brick(cls, directory: Path) -> "ServerProcess":
+    def brick(cls, directory: Path) -> ServerProcess:
         """Return a server that exports one directory as the volume `brick`."""
         return cls(directory.parent, directory.name, BRICK.replace("{directory}", str(directory)))
 
@@ -122,7 +122,7 @@ class ServerProcess:
             process.wait(HANG_SECONDS)
         process.stdout.close()
 
-    def __enter__(self) -> "ServerProcess":
+    def __enter__(self) -> ServerProcess:
         self.start()
         return self
 

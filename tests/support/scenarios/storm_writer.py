@@ -7,8 +7,6 @@ share; and counts in another one under a lock. It also forks children that outli
 closes, it prints its acknowledged changes as JSON.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

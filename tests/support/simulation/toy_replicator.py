@@ -1,7 +1,5 @@
 """A minimal replicator with optional planted bugs, to test the fault sweep itself."""
 
-from __future__ import annotations
-
 import errno
 import struct
 from collections.abc import Collection

@@ -59,7 +59,7 @@ class SlowPool(Pool):
         self.held: list[tuple[ReplyFuture[Any], Callable[..., Any], tuple[object, ...]]] = []
         self._resumed = False
 
-    def alone(self, threads: int = 1) -> "SlowPool":
+    def alone(self, threads: int = 1) -> SlowPool:
         return self
 
     def run[R](self, call: Callable[..., R], *args: object) -> Awaitable[R]:

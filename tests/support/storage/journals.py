@@ -49,7 +49,7 @@ class Disk:
         return wired(first) if self.kind == "served" else first
 
     @asynccontextmanager
-    async def brick(self) -> AsyncIterator["JournalBench"]:
+    async def brick(self) -> AsyncIterator[JournalBench]:
         node = self.node()
         async with Graph(node) as graph:
             assert await graph.up(10)

@@ -1,7 +1,5 @@
 """Fan-out starts a fop on all children before it waits for any, and collects one outcome from each."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import types

@@ -1,7 +1,5 @@
 """The table of fops is complete and typed, and every translator and the wire protocol agree with it."""
 
-from __future__ import annotations
-
 import inspect
 
 import pytest

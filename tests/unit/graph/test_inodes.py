@@ -1,7 +1,5 @@
 """Per-inode contexts are bounded, and none is lost while it is in use."""
 
-from __future__ import annotations
-
 from volgraph.graph import Gfid, Inodes
 
 

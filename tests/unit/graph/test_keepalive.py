@@ -1,7 +1,5 @@
 """Both ends of a connection enable TCP keepalive, on both event loops, to detect a peer that vanishes."""
 
-from __future__ import annotations
-
 import socket
 from typing import Any
 

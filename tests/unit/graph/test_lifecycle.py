@@ -1,7 +1,5 @@
 """A graph starts children first, stops in reverse order, and tracks which nodes are up."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -1,7 +1,5 @@
 """`link` reports each problem of a syntactically valid spec once, with its position and a hint."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Options are fields: parsed from text, validated when passed from Python, and listed for help."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import attrs

@@ -1,7 +1,5 @@
 """If a listing fails partway, as on a failing disk, the user gets the readable entries and the error."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 

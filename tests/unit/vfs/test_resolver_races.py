@@ -56,7 +56,7 @@ class LookupCounter:
     count: int = 0
 
     @classmethod
-    def on(cls, top: Translator) -> "LookupCounter":
+    def on(cls, top: Translator) -> LookupCounter:
         counted, lookup = cls(), top.lookup
 
         def looked_up(*args: Any) -> Any:

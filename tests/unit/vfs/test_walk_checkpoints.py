@@ -1,7 +1,5 @@
 """Walking a large tree on synchronous bricks must not starve other tasks."""
 
-from __future__ import annotations
-
 import anyio
 import anyio.lowlevel
 import pytest

@@ -4,8 +4,6 @@ Each mirror sees only its own entries. It cannot know that another mirror has a 
 that an empty file is a link to another mirror.
 """
 
-from __future__ import annotations
-
 import errno
 import posixpath
 

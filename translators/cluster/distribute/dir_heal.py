@@ -7,8 +7,6 @@ to gain that name and the first to lose it, so it shows which name is right. A l
 back the rename.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """The fops on a directory's attributes, which go to all children."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Awaitable, Callable, Iterable
 

@@ -1,7 +1,5 @@
 """The cluster/distribute translator, which stores each file on one child, chosen by the hash of its name."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

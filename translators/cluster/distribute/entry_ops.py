@@ -3,8 +3,6 @@
 They run in the graph's tasks, so cancellation cannot interrupt them.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping

@@ -8,8 +8,6 @@ While any client has the file open on the old child, the link file remains there
 returns ENOENT for calls by gfid, but serves each fd from whatever was written to the link file.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Awaitable, Callable, Sequence

@@ -7,8 +7,6 @@ The hash of a name selects the child that gets a new file and is queried first f
 stored elsewhere has a link file on that child.
 """
 
-from __future__ import annotations
-
 import re
 import stat as mode_bits
 import struct

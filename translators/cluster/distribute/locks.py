@@ -3,8 +3,6 @@
 Multi-step operations take the same locks, on the same children, as GlusterFS clients do.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -4,8 +4,6 @@ The hashed child is queried first. It has the file, or a link file that points t
 are queried, as a file stays on its child when it is renamed or the volume grows.
 """
 
-from __future__ import annotations
-
 import errno
 import stat as mode_bits
 import time

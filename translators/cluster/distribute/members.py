@@ -4,8 +4,6 @@
 directory, and `Copies` combines the lookup replies for them.
 """
 
-from __future__ import annotations
-
 import errno
 import itertools
 import re

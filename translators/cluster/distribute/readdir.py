@@ -5,8 +5,6 @@ offline child may have more entries. The listing then ends with ENOTCONN, as an 
 would delete those files from its own copy.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Collection, Mapping, Sequence
 

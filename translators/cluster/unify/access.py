@@ -4,8 +4,6 @@ A directory of the pool joins the directories of that name on all disks, and has
 disagree, it grants only what each of them grants. So pooling gives no user access to files that their disk denies.
 """
 
-from __future__ import annotations
-
 import stat
 from collections.abc import AsyncIterator, Collection, Iterable
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """The control plane of a unify: what `status`, `heal`, `drain` and `balance` call."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from functools import partial

@@ -4,8 +4,6 @@ The functions that merge replies are pure. In them, `entry` is always the namesp
 the reply of the file's data child.
 """
 
-from __future__ import annotations
-
 import errno
 import stat
 from collections.abc import Awaitable, Iterable, Mapping, Sequence

@@ -8,8 +8,6 @@ backlog entry is written before the name changes in the namespace. It only says 
 what is done. So an entry is harmless if the operation failed, and replay is idempotent.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import stat

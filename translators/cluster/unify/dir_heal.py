@@ -5,8 +5,6 @@ replaced. Only directories are created, never files, and only those that the nam
 removed is resurrected.
 """
 
-from __future__ import annotations
-
 import errno
 import stat
 from collections.abc import Callable, Sequence

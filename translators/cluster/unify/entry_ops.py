@@ -15,8 +15,6 @@ operation (see `settle`). That can also happen to a live client that has lost it
 that it may remove or move (see `only_for`).
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

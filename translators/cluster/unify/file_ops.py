@@ -5,8 +5,6 @@ directory's attributes also come from the namespace. A file's mode and owner com
 its data child.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import partial

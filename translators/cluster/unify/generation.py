@@ -17,8 +17,6 @@ that were each used alone would have different numbers, a conflict that the oper
 namespace writes its first number to all disks.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 from collections.abc import Mapping, Sequence

@@ -12,8 +12,6 @@ A process with exclusive access writes its intents to a single file instead (see
 memory, where they cost no fop.
 """
 
-from __future__ import annotations
-
 import errno
 import struct
 from collections.abc import AsyncIterator, Awaitable, Iterable

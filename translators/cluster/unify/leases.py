@@ -11,8 +11,6 @@ Both locks are on the child that has the data. So a client that is disconnected 
 to the data, and cannot write to an old location.
 """
 
-from __future__ import annotations
-
 import errno
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterable

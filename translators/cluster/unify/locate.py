@@ -5,8 +5,6 @@ name exists, and has the file's mode and owner. The data child is the one child 
 times, xattrs and locks. A directory has no data child; the namespace serves it.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence

@@ -3,8 +3,6 @@
 Most other modules of this package take a `Members`. This module imports only those that do not.
 """
 
-from __future__ import annotations
-
 import errno
 import itertools
 from collections import Counter, deque

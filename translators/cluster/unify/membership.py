@@ -17,8 +17,6 @@ The two are compared whenever a member comes up:
 A volume without a disk list gets one as soon as all children are up. Until then every child is active.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ A mirror replies like a single disk, even while a replica is missing or its repl
 such as removing the old copy of a migrated file, queries the mirror first.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Each xattr key contains the name of the unify. The reserved entries are in the r
 and are hidden from callers.
 """
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

@@ -4,8 +4,6 @@ The move is an ordinary `Migration`, so it is as crash-safe as a drain, and othe
 cannot move, the caller gets the original error.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Awaitable, Callable, Sequence
 

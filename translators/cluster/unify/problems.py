@@ -3,8 +3,6 @@
 A disk may hold the only copy of a file, whatever its id says. So no remedy erases one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import StrEnum
 

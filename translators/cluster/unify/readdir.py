@@ -4,8 +4,6 @@ Only one child is queried for each file, however many children there are. The ca
 record says which.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Awaitable, Mapping, Sequence
 from stat import S_IFDIR

@@ -7,8 +7,6 @@ there afterwards, its client crashed or could not complete the operation. That o
 back (see `finish`), and the work that encountered the intent is retried.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """The cluster/unify translator, which presents the files of many children as one tree."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Collection, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from functools import partial

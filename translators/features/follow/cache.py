@@ -3,8 +3,6 @@
 A file is a sequence of JSON values, each in a frame that is checked before it is used. `store` decides what they mean.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import json

@@ -17,8 +17,6 @@ Paths are bytes without a leading slash, and the root is empty. No statement vis
 runs on the event loop. The iterators tolerate changes to their table.
 """
 
-from __future__ import annotations
-
 import json
 import sqlite3
 import stat

@@ -1,7 +1,5 @@
 """The hook on the callers' fops, which records where the volume has changed."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 These rules do no I/O. All times are in nanoseconds.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from itertools import pairwise

@@ -4,8 +4,6 @@ It is the usual `Restore`, with `OutputDirectory` in place of the volume. No pat
 there nor on a local target. That relies on O_PATH and /proc, so it needs Linux.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """The translator and its options."""
 
-from __future__ import annotations
-
 import errno
 import json
 import math

@@ -1,7 +1,5 @@
 """The running part of a `Follow` node: when rounds run, and what `status`, `heal` and `restore` get from it."""
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import sqlite3

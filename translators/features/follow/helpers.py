@@ -3,8 +3,6 @@
 They address objects by gfid and name. Unlike a path, that never follows a symlink, which a target may have planted.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
 

@@ -12,8 +12,6 @@ can yield to the event loop.
 | `strays` | the objects that no row identifies, and when they were found |
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ One rule protects the history: an object under a file's own path is copied to `O
 the store cannot copy it, it stays. All other keys are written once, and stay for as long as a version needs them.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import unicodedata

@@ -1,7 +1,5 @@
 """Reads one version of an object of the volume, while callers may change it."""
 
-from __future__ import annotations
-
 import errno
 import hashlib
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ resolved, so neither a name nor a symlink can lead outside the requested tree. C
 their name.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import posixpath

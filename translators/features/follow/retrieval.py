@@ -1,7 +1,5 @@
 """The read-only half of a restore: selects a state, verifies contents, and reports what is not whole."""
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import re

@@ -1,7 +1,5 @@
 """Keeps the catalog's picture of the volume up to date, and marks the paths that may differ on the target."""
 
-from __future__ import annotations
-
 import fnmatch
 import re
 from collections.abc import Sequence

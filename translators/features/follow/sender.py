@@ -4,8 +4,6 @@ A round scans, applies renames and removals, and uploads. An object is deleted o
 version needs it. Nothing is remembered across a failure: the next round reads the target's listing and index again.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import operator

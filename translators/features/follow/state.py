@@ -1,7 +1,5 @@
 """What a follower stores on the volume itself: an id, and a summary of the last round. Both are xattrs of the root."""
 
-from __future__ import annotations
-
 import errno
 import json
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Everything that is read from the target is validated here, since anybody with access to it may have written it.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import json

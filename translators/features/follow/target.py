@@ -1,7 +1,5 @@
 """The interface of a target: a store of whole objects by key."""
 
-from __future__ import annotations
-
 import errno
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping, Sequence

@@ -9,8 +9,6 @@
 | it is damaged | with `overwrite` |
 """
 
-from __future__ import annotations
-
 import errno
 import time
 from contextlib import suppress

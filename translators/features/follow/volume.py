@@ -4,8 +4,6 @@ Its nodes run as a graph of their own, which starts on first use. So the volume 
 status or eject mistakes the target for one of its replicas.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """A file's blocks other than the first, which is the file itself. Block 3 is stored as `/.shard/GFID.3`."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Awaitable, Callable, Sequence

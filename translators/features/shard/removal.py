@@ -5,8 +5,6 @@ the size xattrs. The blocks are deleted once the file is no longer open on this 
 another client finds the marker and deletes the blocks.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """features/shard: the fops."""
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import os

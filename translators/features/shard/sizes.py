@@ -1,7 +1,5 @@
 """The two xattrs that describe a sharded file, and the arithmetic for mapping byte ranges to blocks."""
 
-from __future__ import annotations
-
 import errno
 import struct
 from collections.abc import Iterator

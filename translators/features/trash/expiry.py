@@ -3,8 +3,6 @@
 It runs as root in directories that users own, so it goes by gfids: a path could lead through a symlink.
 """
 
-from __future__ import annotations
-
 import errno
 from collections import Counter
 from collections.abc import AsyncGenerator, Sequence

@@ -11,8 +11,6 @@ Users can change anything in their own batches, except `trusted.` xattrs. Root t
 only if it has a matching seal.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import json

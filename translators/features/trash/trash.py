@@ -1,7 +1,5 @@
 """The trash translator: which changes are kept, and how they get into a batch."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

@@ -1,7 +1,5 @@
 """The fds that protocol/client has open on its server: their numbers, their fcntl locks, and reopening them."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable, Iterable, Iterator

@@ -5,8 +5,6 @@ all locks of a connection when the connection ends. When a served client disconn
 open, so that client's locks are released individually and its blocked requests are withdrawn.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Sequence
 from functools import lru_cache

@@ -6,8 +6,6 @@ been down since, and a brick of the volume has got a new write verifier. Below a
 A directory is tracked like a file: its writes are the changes to its entries, and its fsync is `fsyncdir`.
 """
 
-from __future__ import annotations
-
 import errno
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence

@@ -4,8 +4,6 @@ A GlusterFS brick hides its internal xattrs from getxattr but not from fgetxattr
 that copies the xattrs of an open file would copy them or try to remove them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 

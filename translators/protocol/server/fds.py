@@ -1,7 +1,5 @@
 """The server's fd table for one client. Each fd gets the lowest free number."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 from heapq import heappop, heappush

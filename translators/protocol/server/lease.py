@@ -7,8 +7,6 @@ client wants one of its locks.
 Time is counted in ticks instead of being read from the clock, so a server that was frozen does not blame its clients.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Protocol
 

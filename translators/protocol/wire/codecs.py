@@ -1,7 +1,5 @@
 """The wire formats of file attributes (the 148-byte iatt) and of dictionaries."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import lru_cache
 from struct import Struct

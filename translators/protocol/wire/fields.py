@@ -5,8 +5,6 @@ one `Struct` packs each run of adjacent fixed-size fields, and nothing is looked
 decoded. Interpreting the layout field by field would be several times slower.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable, Iterator, Sequence

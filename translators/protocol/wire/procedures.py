@@ -4,8 +4,6 @@ Both client and server derive their encoding from this table. A `Procedure` is a
 the fop's arguments and reply.
 """
 
-from __future__ import annotations
-
 import errno
 import inspect
 from collections.abc import Callable, Sequence

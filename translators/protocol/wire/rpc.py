@@ -1,7 +1,5 @@
 """RPC call and reply headers, and the credentials that identify the caller."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 from functools import lru_cache
 from struct import Struct

@@ -3,8 +3,6 @@
 All messages use XDR: big-endian words, length-prefixed bytes and padding to a multiple of four.
 """
 
-from __future__ import annotations
-
 from struct import Struct
 from struct import error as StructError
 from sys import getrefcount

@@ -1,7 +1,5 @@
 """The per-fd state of a brick: open files, open directories, and the snapshot of a directory listing."""
 
-from __future__ import annotations
-
 import os
 from array import array
 from collections.abc import Callable, Iterable, Iterator

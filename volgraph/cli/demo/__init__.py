@@ -8,8 +8,6 @@ offsite  `--offsite`: a mirror that is restored from its off-site copy
 gluster  `--gluster`: a real GlusterFS volume
 """
 
-from __future__ import annotations
-
 from argparse import ArgumentTypeError, Namespace
 from typing import Any
 

@@ -5,8 +5,6 @@ any GlusterFS library, kills a brick, and reads what was written through a real 
 real check; the exit status is 1 if any fails.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import random

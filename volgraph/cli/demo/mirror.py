@@ -6,8 +6,6 @@ mounted and a shell script writes to it. Finally a third replica is added while 
 Each `ok` line is a real check; the exit status is 1 if any fails.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import os

@@ -3,8 +3,6 @@
 The demo runs the same commands as a user would. Each `ok` line is a real check; the exit status is 1 if any fails.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -3,8 +3,6 @@
 Each command that is shown runs as a process of its own. Each `ok` line compares directories without using volgraph.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shlex

@@ -4,8 +4,6 @@ The demo copies a directory into the tree, counts the bytes that the client send
 copy, restarts it, heals, and compares all bricks. The exit status is 1 if a check fails.
 """
 
-from __future__ import annotations
-
 import sysconfig
 import tempfile
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ move to a mirror. The demo runs the same commands as a user would. Each `ok` lin
 if any fails.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """The certificate authority of one deployment. Keys and certificates are passed as PEM."""
 
-from __future__ import annotations
-
 import ipaddress
 import secrets
 from datetime import UTC, datetime, timedelta

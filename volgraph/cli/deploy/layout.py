@@ -1,7 +1,5 @@
 """The files of a deployment: `authority/`, `servers/HOST/` for each server, `client/`, and later `removed/NAME/`."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -1,7 +1,5 @@
 """The specs of a deployment: those of plain `init`, with TLS and the safest rules that the volume can have."""
 
-from __future__ import annotations
-
 import errno
 import glob
 import os

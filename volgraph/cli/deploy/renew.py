@@ -1,7 +1,5 @@
 """renew: issue new certificates for a deployment, or change its servers."""
 
-from __future__ import annotations
-
 import argparse
 import errno
 from pathlib import Path

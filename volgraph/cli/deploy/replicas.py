@@ -1,7 +1,5 @@
 """Add and remove the replicas of a mirror in the text of a spec, which keeps the operator's comments and layout."""
 
-from __future__ import annotations
-
 import errno
 import re
 from collections.abc import Collection, Mapping, Sequence

@@ -4,8 +4,6 @@ Everything is checked before the first write. Each later step is atomic, and is 
 interrupted command finishes it. The clients' own spec is written last.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import posixpath

@@ -4,8 +4,6 @@ No unit has a mount namespace of its own, as `PrivateTmp` or `ProtectSystem` wou
 socket from other commands, and a mount from all other processes.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Contracts for attributes, `access` and `statfs`."""
 
-from __future__ import annotations
-
 import errno
 
 from volgraph.graph import NOW_NS, ROOT_GFID, ROOT_LOC, Call, Loc, NewAttributes, host

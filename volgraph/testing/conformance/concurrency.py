@@ -1,7 +1,5 @@
 """Contracts for concurrent callers. The check runs each under several interleavings."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Awaitable, Iterable

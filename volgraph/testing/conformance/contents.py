@@ -1,7 +1,5 @@
 """Contracts for file contents: reading, writing, opening, sizes, out-of-band edits and disk failures."""
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import os

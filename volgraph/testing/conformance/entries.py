@@ -1,7 +1,5 @@
 """Contracts for creating, looking up, renaming, removing and listing directory entries."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat as mode_bits

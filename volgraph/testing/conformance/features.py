@@ -3,8 +3,6 @@
 They catch a translator that opts in to a feature which bypasses its own work.
 """
 
-from __future__ import annotations
-
 import errno
 import stat as mode_bits
 from functools import partial

@@ -1,7 +1,5 @@
 """Contracts for the mistakes that are typical of caches, encoders, striping clusters and path stores."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping

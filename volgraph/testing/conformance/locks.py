@@ -1,7 +1,5 @@
 """Contracts for inodelk, entrylk and fcntl locks."""
 
-from __future__ import annotations
-
 import errno
 import os
 

@@ -1,7 +1,5 @@
 """Contracts for the permissions of callers other than root."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -3,8 +3,6 @@
 A child that violates one of these works until a replica goes offline. The heal may then restore deleted files.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import struct

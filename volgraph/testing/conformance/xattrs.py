@@ -1,7 +1,5 @@
 """Contracts for extended attributes, xattrop, xdata keys and the heal index."""
 
-from __future__ import annotations
-
 import errno
 
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Capability, Gfid, Loc, XattropKind

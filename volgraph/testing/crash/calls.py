@@ -1,7 +1,5 @@
 """Number the calls with which a program modifies a directory, and inject failures into them."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -1,7 +1,5 @@
 """`check_crash_safety`, which tests a program that writes files against power loss, I/O errors and a full disk."""
 
-from __future__ import annotations
-
 import errno
 import io
 import logging

@@ -1,7 +1,5 @@
 """Read the contents of a directory, and materialize the disk image that a power loss leaves."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import stat

@@ -4,8 +4,6 @@ The replacements apply to the whole process while they are installed. `UnseenSyn
 file without using them.
 """
 
-from __future__ import annotations
-
 import errno
 import io
 import mmap

@@ -19,8 +19,6 @@ a failed fsync, no later fsync persists the data that it covered, because Linux 
 `Ext4Log` and `PosixLog` are variants of these rules.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

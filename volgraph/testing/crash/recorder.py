@@ -1,7 +1,5 @@
 """A `Disk` that records the changes made by each of a brick's system calls in a `Log`."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sqlite3

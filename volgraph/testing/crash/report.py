@@ -1,7 +1,5 @@
 """The failure report for a program that broke a promise or hung, and the deadline that interrupts a hang."""
 
-from __future__ import annotations
-
 import math
 import os
 import signal

@@ -1,7 +1,5 @@
 """The reference side of the comparison: each step runs on the local file system through `os`."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat as mode_bits

@@ -3,8 +3,6 @@
 Besides the general rules, `LeftOut` excludes behavior in which one translator deliberately differs.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections import Counter

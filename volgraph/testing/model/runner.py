@@ -7,8 +7,6 @@ attributes, listings and extended attributes must match after each step; `rules`
 shows the shortest sequence of steps found that causes the difference, as Python code that replays it.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

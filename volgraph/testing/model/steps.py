@@ -5,8 +5,6 @@ that are only interpreted when it runs. The first byte selects the operation, an
 that exist at that point, so most steps act on existing objects.
 """
 
-from __future__ import annotations
-
 import stat as mode_bits
 from collections.abc import Callable, Iterator, Sequence
 from random import Random

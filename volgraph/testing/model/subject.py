@@ -1,7 +1,5 @@
 """The tested side of the comparison: each step uses the `Volume` API, or a fop where the API has no method."""
 
-from __future__ import annotations
-
 import errno
 import os
 from typing import Any

@@ -4,8 +4,6 @@ The rewritten spec names no directory, address, bucket or secret of the original
 judged by the text of the spec, because importing one already runs its code.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from importlib.metadata import entry_points

@@ -3,8 +3,6 @@
 A remedy is only a candidate: it is suggested if a rerun with it clears the finding. None may weaken a guarantee.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import combinations
 from typing import NamedTuple

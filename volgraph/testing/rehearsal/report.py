@@ -1,7 +1,5 @@
 """The results of a rehearsal, as data, text and JSON."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`rehearse`: run every situation on a spec, and search for the options that clear its findings."""
 
-from __future__ import annotations
-
 import errno
 import os
 import tempfile

@@ -3,8 +3,6 @@
 A situation that yields no case for a deployment gets no row.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import pairwise, permutations
 from typing import NamedTuple, Self

@@ -1,7 +1,5 @@
 """Play one case on a deployment, and judge it by each column of the table."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager

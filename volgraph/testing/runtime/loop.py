@@ -7,8 +7,6 @@
 `outside_loop`. A test fails if a Python release lacks one of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -3,8 +3,6 @@
 The log is a hash that identical runs share, plus the most recent events as text.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections import deque

@@ -6,8 +6,6 @@ This uses three private names of trio (`_core._run._r`, `._ALLOW_DETERMINISTIC_S
 `waiting_for_idle`). A test fails if a trio release lacks one of them.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import signal

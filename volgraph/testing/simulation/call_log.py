@@ -1,7 +1,5 @@
 """The timeline of an application's test: the calls of each client's volume and files, and the faults between them."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar

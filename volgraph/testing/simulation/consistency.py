@@ -4,8 +4,6 @@ In a scene, clients use replicated storage while disks and connections fail. The
 and shrinks the one that fails.
 """
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections import Counter

@@ -1,7 +1,5 @@
 """The simulation with `progress=True`: plans that lose a replica during calls, and the verdict on each failed fop."""
 
-from __future__ import annotations
-
 import errno
 import math
 import random

@@ -8,8 +8,6 @@ allows for faults in two ways:
 - After any brick has lost power, an earlier change may be undone, until an fsync covers it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A `History` holds what the clients observed and the final state of the bricks. `
 it violates.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

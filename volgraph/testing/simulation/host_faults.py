@@ -3,8 +3,6 @@
 A plan is a series of episodes. Each has up to three overlapping kinds of fault, and leaves time for a heal.
 """
 
-from __future__ import annotations
-
 import errno
 import random
 from collections.abc import Callable, Collection, Iterator, Sequence

@@ -8,8 +8,6 @@ infinity.
 orders (Wing, Gong, Lowe). It is meant for small histories, and for testing `zones` itself.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Hashable, Iterable
 from enum import Enum

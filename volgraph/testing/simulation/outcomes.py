@@ -9,8 +9,6 @@ at most once, at any time after its call. These outcomes are legal too:
 - A change in place may be seen half done. It may stay so if it fails or races with another.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Random plans on a whole directory tree, for the check of linearizability, and the client that runs them."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

@@ -4,8 +4,6 @@ A call must succeed if one majority of the replicas serves its client from start
 `Exemption`. The decision uses the injected faults and the other calls, never the error that the mirror reports.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Hashable, Iterable, Sequence
 from enum import Enum

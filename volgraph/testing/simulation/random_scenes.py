@@ -8,8 +8,6 @@ A scene is a series of steps, each with a fault and an operation. These rules ma
 - Nothing assumes which fops a stack uses or how long it takes. `Observed` learns that from the scenes so far.
 """
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence

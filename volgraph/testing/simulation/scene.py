@@ -9,8 +9,6 @@ Events are separated by newlines or `;`, and each has the form `SECONDS WHO DOES
 and both `play` and pytest's `--volgraph-replay` accept it.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterator, Sequence

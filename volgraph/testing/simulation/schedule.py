@@ -6,8 +6,6 @@ A fault is timed by what a client does, not by the clock. A call lasts milliseco
 always fall between two calls.
 """
 
-from __future__ import annotations
-
 import random
 import re
 from collections import Counter

@@ -8,8 +8,6 @@ everything is read once more.
 `shrink` reduces the plan of a failing run to the steps and faults that are needed to violate an invariant.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections import Counter, deque

@@ -1,7 +1,5 @@
 """Run the clients and disks of a scene under virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import math

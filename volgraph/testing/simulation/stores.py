@@ -1,7 +1,5 @@
 """The key-value store that a scene tests: its interface, the one that uses files, and the values that it gets."""
 
-from __future__ import annotations
-
 import errno
 import random
 from collections import ChainMap, Counter

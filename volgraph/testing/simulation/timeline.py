@@ -1,7 +1,5 @@
 """The timeline of a played scene, as a text table or an SVG image. Each client and each disk has a lane."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Collection, Iterator, Sequence
 from html import escape

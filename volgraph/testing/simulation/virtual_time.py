@@ -1,7 +1,5 @@
 """Virtual time in the module `time`, for the application code that asks for it. All other code keeps the real one."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Workers: client processes of an application, which a fault may kill."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable

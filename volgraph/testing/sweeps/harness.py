@@ -1,7 +1,5 @@
 """The test harness for a sweep: in-memory bricks, and replicators that are opened and closed over them as clients."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import math

@@ -7,8 +7,6 @@ replies synchronously, so does `FaultInjector` (a `ReadyReply` stays a `ReadyRep
 without an event loop.
 """
 
-from __future__ import annotations
-
 import errno
 import itertools
 from collections.abc import Awaitable, Callable, Mapping

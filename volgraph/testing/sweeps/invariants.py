@@ -4,8 +4,6 @@ Each is a function that takes a `Trial`, the record of one change, and yields a 
 refer to an invariant by its name, which `MEANINGS` explains.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import combinations
 from typing import Any

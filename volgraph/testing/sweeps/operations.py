@@ -3,8 +3,6 @@
 Each operation has a setup step and a way to observe its result.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -8,8 +8,6 @@ Every object reachable from the roots is restored in place and keeps its identit
 object therefore sees the old state, including closures and bound methods.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections import deque

@@ -11,8 +11,6 @@ are prepared once and rewound before each run, because preparing costs more than
 after the reply, since a delayed post-op or unlock can fail too.
 """
 
-from __future__ import annotations
-
 import errno
 import random
 import re

@@ -1,7 +1,5 @@
 """`accept` is killed while it fills a new disk, and then the source disk goes offline."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import signal

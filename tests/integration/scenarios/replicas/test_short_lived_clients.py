@@ -1,7 +1,5 @@
 """A replica returns with a stale large file. Short-lived clients use the mirror, and then the source is lost."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

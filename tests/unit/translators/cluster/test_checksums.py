@@ -1,7 +1,5 @@
 """GlusterFS 10 volumes checksum with SHA-256 and all other bricks with MD5. Equal contents still compare equal."""
 
-from __future__ import annotations
-
 import pytest
 
 import volgraph

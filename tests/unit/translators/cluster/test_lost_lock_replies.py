@@ -1,7 +1,5 @@
 """A brick grants a lock, but the reply is lost while the connection stays up, as after a frame timeout."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any

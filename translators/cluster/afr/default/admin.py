@@ -1,7 +1,5 @@
 """What the operator's commands need from the default protocol: a requested heal, and the checks before a removal."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Collection, Sequence
 

@@ -1,7 +1,5 @@
 """The fops of the default protocol. Each delegates to the code in `read` or `txn`."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -4,8 +4,6 @@ Counters alone do not reveal every stale copy. A copy is also refused if an unre
 belongs to an open file whose unlink the replica missed.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from typing import NoReturn

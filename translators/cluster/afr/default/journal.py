@@ -5,8 +5,6 @@ consulted is called a witness here. A heal compares a stale copy with its pre-im
 an out-of-band edit. `volgraph.translators.common.missed_changes` defines the encoding.
 """
 
-from __future__ import annotations
-
 import errno
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence

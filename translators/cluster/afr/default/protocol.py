@@ -1,7 +1,5 @@
 """The default protocol as the mirror sees it: the construction of its components, and the operator's commands."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from typing import cast
 

@@ -4,8 +4,6 @@ The operator accepts a child whose disk is empty, wrong or unreliable: the other
 that a full heal resyncs it. The operator removes a replica whose disk is dead or has been repurposed.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Collection, Mapping, Sequence
 

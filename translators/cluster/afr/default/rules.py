@@ -1,7 +1,5 @@
 """The decisions of the default protocol, as pure functions of the replicas' replies."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Collection, Mapping, Set
 from typing import Any

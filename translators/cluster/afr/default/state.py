@@ -1,7 +1,5 @@
 """The state that only the default protocol has, and the interfaces through which its parts call each other."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import AbstractContextManager

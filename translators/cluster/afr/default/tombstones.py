@@ -9,8 +9,6 @@ The rules for directory entries have the last word. They keep a removed object t
 a lookup by name that finds it overrides the tombstone.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Collection
 from functools import partial

@@ -1,7 +1,5 @@
 """afr's implementation of the control protocols in `volgraph.graph.admin`. Nothing outside afr reaches past it."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial

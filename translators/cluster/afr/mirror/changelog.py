@@ -33,8 +33,6 @@ data counter. Software that does not know this convention sees blame, so it neve
 a heal. `Changelog.read` subtracts the offset, which leaves ordinary blame.
 """
 
-from __future__ import annotations
-
 import errno
 import struct
 from collections.abc import Collection, Iterable, Mapping, Sequence

@@ -4,8 +4,6 @@ Either protocol carries the entries of mirrors above, to which this mirror is on
 mean is up to the default protocol. `volgraph.translators.common.missed_changes` defines the encoding.
 """
 
-from __future__ import annotations
-
 import errno
 from enum import Enum, auto
 

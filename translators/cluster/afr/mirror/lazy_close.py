@@ -6,8 +6,6 @@ delayed further, since a client that died meanwhile would leave closed files dir
 An fd stays open on the replicas until its batch is due, so a reconnect treats it like any other.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack
 from functools import partial

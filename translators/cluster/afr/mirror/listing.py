@@ -1,7 +1,5 @@
 """Directory listings of one child, and the name prefixes that healers reserve."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The lock types that can be taken on a replica: inode ranges, directory entries and applications' fcntl locks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 

@@ -7,8 +7,6 @@ A replica passes three checks before it serves, and each has its own events:
 3. Is it current and responsive? `Members.select_serving` decides from the changes it has missed and from its fence.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from enum import Enum, StrEnum, auto

@@ -4,8 +4,6 @@ A policy applies to split-brains and nothing else. The losing version is saved a
 discards it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from volgraph.graph import Iatt

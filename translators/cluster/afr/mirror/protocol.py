@@ -4,8 +4,6 @@ The mirror decides which replicas serve, and keeps locks and open fds. The proto
 current, and how a change reaches the replicas.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Any, ClassVar, Concatenate, Protocol

@@ -5,8 +5,6 @@ ways to get at the copies that `query` has found: `Lookups.definite` raises the 
 `Lookups.partition` hands it to the caller.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import AsyncGenerator, Collection, Iterable, Mapping, Sequence
 from contextlib import aclosing

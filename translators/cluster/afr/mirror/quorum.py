@@ -1,7 +1,5 @@
 """Replication decisions as pure functions of the replicas' replies: quorum, errors and readable copies."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager

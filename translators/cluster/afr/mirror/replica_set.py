@@ -3,8 +3,6 @@
 `ReplicaSet` refers to the higher components through protocols, so that it does not have to import them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Sequence, Set
 from enum import IntEnum
 from typing import Any, Protocol

@@ -8,8 +8,6 @@
 - `Clocks`: clock skew between replicas.
 """
 
-from __future__ import annotations
-
 import errno
 import itertools
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """What several parts of afr put into heal reports: wording, and the replica that an error came from."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 DAMAGED_ON = "damaged on the disk of"

@@ -12,8 +12,6 @@ No client ever uses a replica that the spec of another omits:
 - Between its two steps, a command waits until all connected clients have registered the new `fingerprint` (rule 45).
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from enum import Enum, auto

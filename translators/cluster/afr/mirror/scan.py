@@ -1,7 +1,5 @@
 """Finding objects on a child: by a probe, in its heal indices, or by a walk of its tree."""
 
-from __future__ import annotations
-
 import errno
 import math
 from collections import deque

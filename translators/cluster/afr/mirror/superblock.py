@@ -9,8 +9,6 @@ The key of a field is `trusted.afr.<afr>` followed by its suffix. All suffixes e
 prefix.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from collections import Counter

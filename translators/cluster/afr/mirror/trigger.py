@@ -5,8 +5,6 @@ clients may use the same bricks. If a replica misses one of their changes and th
 would stay under-replicated.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 

@@ -12,8 +12,6 @@ A directory is tracked like a file: its writes are the changes to its entries, a
 Only the topmost mirror tracks writes, since it can restore what a mirror below has lost.
 """
 
-from __future__ import annotations
-
 import errno
 from collections import OrderedDict
 from collections.abc import Callable, Collection

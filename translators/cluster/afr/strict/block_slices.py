@@ -3,8 +3,6 @@
 A small file needs only one slice, and so no watch.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 from collections import defaultdict

@@ -4,8 +4,6 @@ That takes a fault outside the protocol. Either the last complete copy was lost 
 that clean copies differ, after bit rot or an out-of-band edit.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import posixpath

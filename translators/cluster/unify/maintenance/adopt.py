@@ -5,8 +5,6 @@ renamed. A file takes over an existing entry only if it replaced that entry's fi
 it in a conflict on a mirror child.
 """
 
-from __future__ import annotations
-
 import errno
 import stat
 from collections import defaultdict

@@ -4,8 +4,6 @@ Both migrate file by file (see `Migration`) while clients keep working. After an
 is run again.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence

@@ -8,8 +8,6 @@ long has files that were deleted in the meantime. An empty namespace is rebuilt 
 by the heal of a mirror child are always adopted, as the operator has to see them to decide.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress

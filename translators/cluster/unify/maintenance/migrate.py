@@ -10,8 +10,6 @@
 | 6. remove the old copy and the intent | the same; the next client that sees the intent removes the old copy |
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

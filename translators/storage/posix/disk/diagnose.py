@@ -5,8 +5,6 @@ such a directory. Their errors carry a problem code and remedies, and `problem_o
 system calls.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

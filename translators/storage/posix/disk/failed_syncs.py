@@ -4,8 +4,6 @@ Each file has an empty marker, named by its gfid, so that the record needs no da
 marker cannot be stored, the brick is suspect from its next start. The syncs may run on any thread.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

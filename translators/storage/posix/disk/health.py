@@ -4,8 +4,6 @@ Calls that may block or never return run on threads that serve only one brick, s
 bricks. Health checks run on a dedicated thread, and a failure takes the brick down.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import os

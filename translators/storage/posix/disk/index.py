@@ -4,8 +4,6 @@ The counters are stored in xattrs. An object is added to an index before its fir
 removed after the last is cleared. A crash can therefore leave an extra entry but never a missing one.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import struct

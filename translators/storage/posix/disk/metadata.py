@@ -4,8 +4,6 @@
 those that an unprivileged user may not set on files.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterable, Iterator, Mapping

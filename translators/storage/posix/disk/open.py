@@ -4,8 +4,6 @@
 belongs to another user, and one that was copied from another disk.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -1,7 +1,5 @@
 """Object locations. A location is a name below an open directory: names are never joined into longer paths."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat as mode_bits

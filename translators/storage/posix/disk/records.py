@@ -19,8 +19,6 @@ as a changed name.
 An entry whose symlink does not fit on a full disk goes to the `Overflow` file.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -7,8 +7,6 @@ contents are saved. Discoveries are held in memory, so a change to any other fil
     DISCOVERIES                         the recent discoveries of a closed brick: each a `RECORD`, then the name
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

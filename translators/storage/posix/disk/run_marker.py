@@ -5,8 +5,6 @@ user's runtime directory, and names it in the owner record. The marker holds the
 removed once the record no longer names it. A record whose marker is gone, or is ahead of the brick, is from a snapshot.
 """
 
-from __future__ import annotations
-
 import os
 import re
 

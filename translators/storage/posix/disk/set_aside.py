@@ -4,8 +4,6 @@ Each object gets a directory of its own below `DIRECTORY`, and is no longer part
 removes it from there.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import time

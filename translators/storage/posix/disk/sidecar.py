@@ -12,8 +12,6 @@ previous rename is synced before the next one.
 A change survives a process crash immediately, and a power loss after the next fsync, fsyncdir or O_SYNC write.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import sqlite3

@@ -4,8 +4,6 @@
 `.glusterfs`, which holds space so that changelog counters can be written even on a full disk.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import os

@@ -1,7 +1,5 @@
 """The fops of storage/posix that read and set attributes, or change a file's size or allocation."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat as mode_bits

@@ -4,8 +4,6 @@ A lock fop resolves the fd or loc to an existing gfid and calls the lock table. 
 where callers wait for them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from threading import get_ident
 from typing import Any

@@ -1,7 +1,5 @@
 """The directory listing fops of storage/posix."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat as mode_bits

@@ -5,8 +5,6 @@ root of a brick has client timestamps, all its objects do, and callers see them 
 other brick no object has them, and none are added.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import struct

@@ -1,7 +1,5 @@
 """Xattrs of other translators and other mirrors: when a heal copies them, and when they may differ."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.cluster.bench import afr_of

@@ -1,7 +1,5 @@
 """Nested mirrors: afr as a child of afr."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 from collections.abc import AsyncIterator

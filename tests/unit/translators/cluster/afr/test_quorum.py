@@ -1,7 +1,5 @@
 """Replication decisions as pure functions: single cases, and all cases for two and three children."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

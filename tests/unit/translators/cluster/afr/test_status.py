@@ -1,7 +1,5 @@
 """The problems that afr reports about its replicas, and the order and conditions of their remedies."""
 
-from __future__ import annotations
-
 import copy
 
 import pytest

@@ -1,7 +1,5 @@
 """An offline child or namespace causes an error, never ENOENT or a short listing (offline-is-error)."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Awaitable, Callable

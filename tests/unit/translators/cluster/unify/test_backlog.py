@@ -3,8 +3,6 @@
 Files named `on0` are on the first child, and files named `on1` on the second.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Valid configurations of cluster/unify, and its inode cache."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.cluster.unify_bench import unified

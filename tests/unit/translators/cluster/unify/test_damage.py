@@ -1,7 +1,5 @@
 """Inconsistent disks: one was replaced or modified out of band, or the namespace was lost."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Awaitable, Callable
 from random import Random

@@ -1,7 +1,5 @@
 """Link, rename, unlink and lock placement in a unify over memory bricks."""
 
-from __future__ import annotations
-
 import errno
 from types import SimpleNamespace
 

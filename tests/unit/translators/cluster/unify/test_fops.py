@@ -1,7 +1,5 @@
 """Every fop through a unify of memory bricks."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

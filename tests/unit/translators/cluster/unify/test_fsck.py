@@ -1,7 +1,5 @@
 """The consistency check of a unify: what it reports, what it repairs, and what it does only on request."""
 
-from __future__ import annotations
-
 import errno
 import re
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Unify refuses a rolled-back disk or namespace, and a second replica of the same mirror."""
 
-from __future__ import annotations
-
 import errno
 import random
 import shutil

@@ -1,7 +1,5 @@
 """A client with exclusive use of the disks journals its intents in a hidden file of the namespace."""
 
-from __future__ import annotations
-
 from random import Random
 from stat import S_IFREG
 

@@ -1,7 +1,5 @@
 """How unify's readdirp collects the attributes of many files."""
 
-from __future__ import annotations
-
 import stat
 
 import pytest

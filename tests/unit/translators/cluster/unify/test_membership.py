@@ -1,7 +1,5 @@
 """Unify identifies its disks by id, so an empty mount point counts as an offline disk."""
 
-from __future__ import annotations
-
 import errno
 from typing import Any
 

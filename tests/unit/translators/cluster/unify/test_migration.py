@@ -1,7 +1,5 @@
 """File migration between children: what moves, what stays, and what a failure leaves behind."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

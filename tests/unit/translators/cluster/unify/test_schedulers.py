@@ -1,7 +1,5 @@
 """Which child gets a new file."""
 
-from __future__ import annotations
-
 import errno
 from collections import Counter
 from functools import partial

@@ -1,7 +1,5 @@
 """The options of cluster/unify in a spec."""
 
-from __future__ import annotations
-
 import pytest
 
 from volgraph.graph import State, link

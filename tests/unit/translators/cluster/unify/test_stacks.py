@@ -1,7 +1,5 @@
 """Unify over mirrors, and mirrors over unify: a brick that was offline is healed when it returns."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from random import Random

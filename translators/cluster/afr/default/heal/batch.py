@@ -17,8 +17,6 @@ blame outlived the flag, the next heal would take those contents for an out-of-b
 Only simple cases are batched. A file that is skipped or hits an error is healed individually afterwards.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

@@ -4,8 +4,6 @@ Two kinds of difference need no decision by the operator: a copy that cannot be 
 lacks translator xattrs receives them.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 from collections.abc import Collection, Mapping, Sequence

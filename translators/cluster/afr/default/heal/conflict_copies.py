@@ -1,7 +1,5 @@
 """Saving what one replica has, where the volume has something else, as a conflict copy."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -5,8 +5,6 @@ symlink is read on every replica. File contents are not read. Listings include o
 attributes, which are compared only where a scrub has recorded a conflict or the operator asks.
 """
 
-from __future__ import annotations
-
 import errno
 import posixpath
 from collections.abc import Collection, Mapping

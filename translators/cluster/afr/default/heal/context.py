@@ -10,8 +10,6 @@ A healer may be killed at any fop, so a copy is blamed *before* it is changed. B
 counters that were read at the start, so a change that is missed during the heal stays pending.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import os

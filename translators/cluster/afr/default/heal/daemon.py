@@ -3,8 +3,6 @@
 Candidates come from the heal indices of the bricks, or from a walk of the whole tree.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Collection, Mapping
 from contextlib import nullcontext

@@ -4,8 +4,6 @@ A sink is flagged as partial before its first byte changes. Out-of-band edits of
 before they are overwritten. As far as possible, a file is healed completely or not at all.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import os

@@ -3,8 +3,6 @@
 The heal of the directory owns the conflict (see `reconcile.databases`). The heals of its files wait for it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from itertools import permutations
 

@@ -5,8 +5,6 @@ decides each name separately. Finally the plans are carried out: objects that ar
 missing ones are put in place (see `EntryActions`). A damaged object counts neither as a version nor as a deletion.
 """
 
-from __future__ import annotations
-
 import errno
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence

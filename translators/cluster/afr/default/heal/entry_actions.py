@@ -4,8 +4,6 @@ An object that still exists elsewhere is moved. It is never removed and recreate
 changes may be the only one with all of its data changes.
 """
 
-from __future__ import annotations
-
 import errno
 import posixpath
 import stat

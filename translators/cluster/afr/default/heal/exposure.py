@@ -11,8 +11,6 @@ Owners that belong to different hosts count as the same. A root whose mode belon
 holds entries back only if it would open them to all users.
 """
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import AsyncIterator, Iterable
 

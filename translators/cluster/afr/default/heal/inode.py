@@ -1,7 +1,5 @@
 """The heal of one object: its data, metadata and entries, each under a separate lock."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 

@@ -10,8 +10,6 @@ mirror deals with them through `LOST_KEY`:
 - Any other entry stays until the operator discards it.
 """
 
-from __future__ import annotations
-
 import errno
 import posixpath
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ Only the other replicas record what such a replica lacks, so on its own it would
 root therefore keeps it from serving alone until it is healed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from contextlib import aclosing, suppress
 

@@ -3,8 +3,6 @@
 Objects are counted, not listed, so `status` is fast even with a million pending.
 """
 
-from __future__ import annotations
-
 import posixpath
 from collections import Counter
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence

@@ -6,8 +6,6 @@
 - An object that was renamed and then replaced at its old name loses nothing to changes meant for that name.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Awaitable, Callable, Collection, Iterable
 

@@ -3,8 +3,6 @@
 They do not wait for the daemon's turn. Whatever the caller does not need is left to the background heal.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress

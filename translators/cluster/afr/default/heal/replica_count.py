@@ -13,8 +13,6 @@ operator requests, if the option or the children have changed since the last one
 If step 1 fails, the heal drops the unfinished copies that the option does not require, and retries once.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress

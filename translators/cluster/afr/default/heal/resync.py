@@ -10,8 +10,6 @@ A power loss leaves children suspect (see `SuspectReplicas`):
 Once nothing remains to heal, the suspect children are marked as trusted again.
 """
 
-from __future__ import annotations
-
 import errno
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The state that the heals of several objects share: the request, rename state, other findings, and the results."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager

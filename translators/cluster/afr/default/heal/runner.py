@@ -3,8 +3,6 @@
 An unexpected exception fails only the heal in which it occurs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache
 

@@ -8,8 +8,6 @@ An object that this heal has just created has no entries or old version to lose.
 are copied concurrently, but never together with any other object.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
 from itertools import islice

@@ -4,8 +4,6 @@ Nothing is repaired here. An object that has a counter, differs, fails or is lar
 heals it alone. So no repair overlaps another, and the result is that of a serial scrub in another order.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial

@@ -12,8 +12,6 @@ The module also detects two cases in which existing counters mislead: they were 
 written out of band long after an in-doubt change.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import combinations, product

@@ -13,8 +13,6 @@ So a survey counts only if the counters and the epoch are unchanged, and nothing
 compared again under the lock, so writers cannot starve its heal.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Awaitable, Callable, Mapping
 

@@ -3,8 +3,6 @@
 One heal may enable another, so a sweep retries what is left until a pass makes no progress.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Set
 from functools import partial
 from itertools import islice, product

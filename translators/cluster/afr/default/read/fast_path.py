@@ -3,8 +3,6 @@
 Neither decides between replicas: in any other case they decline, and `lookup` evaluates the copies.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Collection, Mapping
 

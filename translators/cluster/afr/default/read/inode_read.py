@@ -4,8 +4,6 @@ By default, any copy that is not blamed may be read, and the set of such copies 
 `strict-reads`, once any client has read a change, no client reads an older version.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence, Set
 from contextlib import AsyncExitStack, asynccontextmanager

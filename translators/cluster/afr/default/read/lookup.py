@@ -4,8 +4,6 @@ If the replicas differ, the healer's own rules decide (see `reconcile.entry`), s
 A lookup also assigns a gfid to an object that has none, and detects out-of-band renames and abandoned changes.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 from collections.abc import Collection, Mapping, Sequence

@@ -7,8 +7,6 @@ have entries that the volume has removed. Such an entry is listed only if a look
 A listing also serves to inspect the copies of its entries.
 """
 
-from __future__ import annotations
-
 import errno
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Sequence

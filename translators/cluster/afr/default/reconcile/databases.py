@@ -6,8 +6,6 @@ has the latest state of them all. That cannot happen if any two quorums overlap.
 leaves no counters, so the stamps show those.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Collection, Iterable, Mapping
 

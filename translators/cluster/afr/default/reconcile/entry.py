@@ -16,8 +16,6 @@ The rules do no I/O. They are generators that yield a `Query` for each fact they
 `queries.Prober` answers from the replicas.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from enum import Enum, auto
 from typing import Any

@@ -1,7 +1,5 @@
 """The I/O side of the entry judge: it gathers the facts that the rules in `entry` start from, and answers queries."""
 
-from __future__ import annotations
-
 import errno
 import math
 from collections.abc import Collection, Mapping

@@ -4,8 +4,6 @@ A change succeeds if a quorum that includes a good replica applied it (see `judg
 for entry operations with unanimous replies.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial

@@ -10,8 +10,6 @@ Locking depends on the case:
   still eagerly locked.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence

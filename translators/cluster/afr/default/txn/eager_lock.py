@@ -12,8 +12,6 @@ and cost one round trip. After the last change the transaction stays open for be
 Changes that overlap run one after another, so that all replicas apply them in the same order.
 """
 
-from __future__ import annotations
-
 import errno
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterator, Mapping

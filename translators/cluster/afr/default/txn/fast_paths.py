@@ -5,8 +5,6 @@
 - Deferred locking omits the lock and the unlock.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any

@@ -5,8 +5,6 @@
 - An xattrop that changes only the dirty flags of a mirror above normally needs no transaction.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import struct

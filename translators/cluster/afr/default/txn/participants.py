@@ -1,7 +1,5 @@
 """The role of each replica in one transaction, and the rules by which it changes. This module does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from attrs import define

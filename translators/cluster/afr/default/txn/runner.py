@@ -11,8 +11,6 @@ A generator has no socket, clock or task of its own. As a result:
 - If the caller is cancelled, another task resumes the generator where it stopped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Generator, Sequence
 from functools import partial
 from typing import Any

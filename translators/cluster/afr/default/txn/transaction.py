@@ -26,8 +26,6 @@ A replica whose reply is lost may or may not have applied the change. The other 
   has that done before it changes anything (see `InDoubt`).
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence

@@ -4,8 +4,6 @@ Every comparison and copy of an owner or a mode follows `host_owned`. An unknown
 not transitive: see `ambiguous`.
 """
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Mapping
 from itertools import combinations

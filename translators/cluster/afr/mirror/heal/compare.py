@@ -1,7 +1,5 @@
 """Comparison of the attributes of one object's copies: device numbers and xattrs."""
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Collection, Mapping
 

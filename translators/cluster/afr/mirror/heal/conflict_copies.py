@@ -10,8 +10,6 @@ adds it again, so that a new disk gets the list too. Any client may remove a con
 readers check which of the names still exist.
 """
 
-from __future__ import annotations
-
 import errno
 import time
 from collections.abc import Collection, Iterable, Iterator, Sequence

@@ -6,8 +6,6 @@ whose path is not found in time has the gfid, and a later line gives the path. N
 unless the level is enabled.
 """
 
-from __future__ import annotations
-
 import logging
 import posixpath
 from collections import deque

@@ -3,8 +3,6 @@
 With `strict-writes`, the conflicts in the history protect data, and only `strict.conflict_record` may write it.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Collection, Iterator, Mapping
 from itertools import chain

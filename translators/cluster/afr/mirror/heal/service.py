@@ -1,7 +1,5 @@
 """What every healer shares: background scheduling, taking turns, listeners, and the containment of bugs."""
 
-from __future__ import annotations
-
 import errno
 import math
 import os

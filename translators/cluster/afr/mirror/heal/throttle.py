@@ -3,8 +3,6 @@
 The throttle (`Throttle`) keeps a heal from starving the clients of the same disks.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sized
 

@@ -8,8 +8,6 @@ A turn only saves work. Each heal still locks its objects, so overlapping healer
 - A requested heal posts a shared lock in a second domain, and the background healer stops when it sees that.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -4,8 +4,6 @@ Each is held on all online replicas or on none. The exception is an fcntl lock, 
 although it is busy (see `FileLockAcquisition`).
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager

@@ -7,8 +7,6 @@ here, or travels on the connection that has the lock, and a server releases that
 Transactions take their locks in phases instead, and callers above an afr go through `CallerLocks`.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager

@@ -8,8 +8,6 @@ A lock is *outvoted* on a replica if a majority reports that its holder does not
 holder has been outvoted in two surveys that are `CONFIRM_SECONDS` apart, and until that replica reports anything else.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 

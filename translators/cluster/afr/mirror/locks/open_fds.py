@@ -8,8 +8,6 @@ child is asked whether the fd is valid, and if not, the fd is closed and opened 
 locks have been reacquired there (see `ApplicationLocks`).
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -11,8 +11,6 @@ replicas are not a quorum.
 An fd that holds no locks is never lost.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 from collections.abc import Awaitable, Callable, Collection, Iterator

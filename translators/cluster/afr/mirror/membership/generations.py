@@ -24,8 +24,6 @@ advancing the generation: GlusterFS clients and killed processes. The next clien
 it for them. GlusterFS bricks have no generation numbers.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 from collections.abc import Collection, Mapping, Sequence

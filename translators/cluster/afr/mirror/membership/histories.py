@@ -4,8 +4,6 @@ Clients of two histories share no locks, and may not see each other's blame. The
 neither history has a pending counter. The operator heals each history, and then forgets all but one, which scrubs.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Awaitable, Callable, Iterable
 

@@ -1,7 +1,5 @@
 """When a replica was last in use, and which of its files were changed afterwards."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Collection
 from contextlib import aclosing

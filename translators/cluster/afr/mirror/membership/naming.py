@@ -7,8 +7,6 @@ A root may also carry the identity of a mirror above, and the disk may be from a
 show that, so a stored mirror is adopted only with `Support`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from itertools import combinations
 from typing import NamedTuple

@@ -15,8 +15,6 @@ lock on the roots, and each step keeps the invariants, so any process may die be
 `Standing` and `next_grants` decide, and `Pair` does the I/O.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager

@@ -1,7 +1,5 @@
 """The records that keep an incomplete replica from serving alone: the resync marker, and the suspect flag."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Data heal: holes, full disks, privileges that a write clears, and scrubbing."""
 
-from __future__ import annotations
-
 import errno
 import os
 import struct

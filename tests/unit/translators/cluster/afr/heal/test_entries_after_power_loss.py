@@ -1,7 +1,5 @@
 """Neither reads nor heals resurrect the old state of a replica that a power loss has rolled back."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress

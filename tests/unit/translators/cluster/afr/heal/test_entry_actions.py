@@ -1,7 +1,5 @@
 """An object moved between directories has exactly one location, even if only one directory recorded the move."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

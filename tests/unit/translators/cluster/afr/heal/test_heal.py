@@ -1,7 +1,5 @@
 """Basic heals: a stale replica becomes equal to a good one."""
 
-from __future__ import annotations
-
 import errno
 
 import anyio

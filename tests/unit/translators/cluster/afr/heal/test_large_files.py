@@ -1,7 +1,5 @@
 """A large file is healed block by block, and clients can take the lock between blocks."""
 
-from __future__ import annotations
-
 import errno
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The healer creates a missing small file together with its contents, in one mknod."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -1,7 +1,5 @@
 """Power loss on a mirror's bricks: fsynced data survives, and every difference is detected."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager

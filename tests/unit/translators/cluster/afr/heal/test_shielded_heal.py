@@ -1,7 +1,5 @@
 """A heal that overwrites an old version avoids stopping in the middle of the file."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """An explicit heal reaches an object that another client's healer has locked."""
 
-from __future__ import annotations
-
 import anyio
 
 from tests.support.cluster.bench import Bench, clients

@@ -3,8 +3,6 @@
 A lock is lost once another client could have acquired it, and its fd then fails. Every waiter is eventually granted.
 """
 
-from __future__ import annotations
-
 import errno
 
 import anyio

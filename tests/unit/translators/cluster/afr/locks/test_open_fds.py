@@ -1,7 +1,5 @@
 """An fd that was opened while a replica was offline is reopened on that replica after it reconnects."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable

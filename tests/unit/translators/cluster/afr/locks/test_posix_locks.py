@@ -1,7 +1,5 @@
 """Replicated fcntl locks survive rolling outages (the sound-locks invariant), in virtual time."""
 
-from __future__ import annotations
-
 import errno
 import os
 

@@ -1,7 +1,5 @@
 """`accept` admits a replaced or additional disk and resyncs it."""
 
-from __future__ import annotations
-
 import copy
 import errno
 import itertools

@@ -1,7 +1,5 @@
 """Admission by identity: a disk that is not a replica of this mirror is neither read nor written."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import logging

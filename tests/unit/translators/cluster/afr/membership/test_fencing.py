@@ -1,7 +1,5 @@
 """A hung replica delays callers by at most `laggard-timeout`, and its late fops do no harm."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Awaitable, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Fencing with concurrent clients: a straggler's late fops do no harm, and its late opens are released."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Awaitable, Callable

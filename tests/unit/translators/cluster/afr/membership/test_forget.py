@@ -1,7 +1,5 @@
 """A forgotten replica returns. It may have newer files, so the operator chooses between the versions."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

@@ -3,8 +3,6 @@
 The later replicas move up one slot in the superblocks, together with their records.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """Generation numbers quarantine a replica that was rolled back to a backup, a snapshot or an old clone."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 from collections.abc import Sequence

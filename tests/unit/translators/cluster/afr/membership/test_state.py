@@ -1,7 +1,5 @@
 """The replica state machine and the admission rules, without bricks."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from typing import Any

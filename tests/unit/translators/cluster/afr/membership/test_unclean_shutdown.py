@@ -1,7 +1,5 @@
 """A brick that lost power is suspect: trusted replicas take precedence over it until a full heal."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import AsyncIterator, Collection

@@ -1,7 +1,5 @@
 """Read selection: the cached state of the replicas is either current or refreshed."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import AsyncIterator, Sequence

@@ -1,7 +1,5 @@
 """Clock skew between bricks does not make the volume's own changes look like out-of-band edits."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 

@@ -1,7 +1,5 @@
 """The rules for a directory entry, without bricks. Each case is a small world that answers the judge's queries."""
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Mapping
 from typing import Any

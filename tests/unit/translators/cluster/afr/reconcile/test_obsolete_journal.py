@@ -1,7 +1,5 @@
 """A replica that was offline during a heal still journals changes that the healed replica has long received."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

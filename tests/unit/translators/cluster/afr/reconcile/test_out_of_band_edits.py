@@ -1,7 +1,5 @@
 """Out-of-band edits on memory bricks: which ones are propagated, and which are conflicts or corruption."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any

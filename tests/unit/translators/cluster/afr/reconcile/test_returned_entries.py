@@ -1,7 +1,5 @@
 """A disk that is restored from a backup resurrects removed entries. The heal reports each one once."""
 
-from __future__ import annotations
-
 import copy
 
 import pytest

@@ -3,8 +3,6 @@
 The causes are bugs, cancellation, an outage in a nested mirror, graph shutdown and lock contention.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Data is synced before the post-op clears its dirty flag, and a failed sync is reported."""
 
-from __future__ import annotations
-
 import errno
 import os
 from typing import Any

@@ -3,8 +3,6 @@
 Both are released promptly, and a missed operation is recorded before the fop returns.
 """
 
-from __future__ import annotations
-
 import errno
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any

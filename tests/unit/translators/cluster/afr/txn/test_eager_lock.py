@@ -1,7 +1,5 @@
 """Writes to one file share a lock and a pre-op. Both are released promptly, and missed writes are recorded."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Awaitable

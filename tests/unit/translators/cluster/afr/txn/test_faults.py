@@ -1,7 +1,5 @@
 """A bug in the healer is reported, and stops neither the heal of other objects nor the process."""
 
-from __future__ import annotations
-
 import errno
 import logging
 from collections.abc import Callable

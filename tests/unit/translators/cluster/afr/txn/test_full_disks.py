@@ -1,7 +1,5 @@
 """The replicas refuse changes in turn, like disks that run out of inodes, with no heal in between."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterator
 from contextlib import contextmanager

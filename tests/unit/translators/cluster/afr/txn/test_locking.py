@@ -1,7 +1,5 @@
 """Locks across several children neither leak nor deadlock."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from typing import Any

@@ -1,7 +1,5 @@
 """After a lost request or reply, a replica may or may not have the write. Neither is an out-of-band edit."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """Entry heal: a renamed object is moved with its contents, and unknown outcomes are resolved."""
 
-from __future__ import annotations
-
 import errno
 import os
 from typing import Any

@@ -1,7 +1,5 @@
 """Writes through afr: each replica either applies a write or is blamed for missing it."""
 
-from __future__ import annotations
-
 import errno
 import os
 from typing import Any
