@@ -12,6 +12,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from types import FunctionType, GenericAlias
 from typing import Any, Literal, get_args, get_origin
+lazy import difflib
 
 import attrs
 from attrs import frozen
@@ -204,8 +205,6 @@ def is_secret(cls: type[Translator], key: str) -> bool:
 
 def nearest(word: str, known: Sequence[str]) -> str | None:
     """Return the known word most similar to `word`, for hints, or None if none is close."""
-    import difflib  # deferred: needed only for errors
-
     found = difflib.get_close_matches(word[:64], known, n=1, cutoff=0.6)
     return found[0] if found else None
 

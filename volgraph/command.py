@@ -4,15 +4,23 @@ The exit status is 0 on success, 1 after an error, 2 for an invalid command line
 command.
 """
 
-# Import only what `import volgraph` has loaded. The rest is imported inside `main`, where Ctrl-C exits quietly.
+# All but the smallest imports are lazy, so that they run inside `main`, where Ctrl-C exits quietly.
 import os
 import sys
 from collections.abc import Sequence
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy import argparse
 
-if TYPE_CHECKING:
-    import argparse
+lazy from volgraph.graph.plugins.reply_checks import InvalidReply
+lazy from volgraph.graph.status.text import UNNAMED, windows_unescaped
+lazy from volgraph.volspec import SpecError
+lazy from volgraph.volspec.errors import printable
+
+lazy from .cli import COMMAND_ALIASES, COMMANDS, startup
+lazy from .cli.common import EndedBySignal, UsageError, complain, report
+lazy from .cli.parser import CommandParser, MainParser, close_to
+lazy from .daemon.events import logging_to_stderr
 
 INTERRUPTED = 130
 """128 + SIGINT"""
@@ -33,16 +41,11 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(argv: Sequence[str] | None) -> int:
-    from .cli import startup
-    from .cli.startup import open_streams
-
     if argv is None:
         startup.pause()
-    open_streams()
+    startup.open_streams()
     words = list(sys.argv[1:] if argv is None else argv)
     if startup.IS_WINDOWS and any("<U+" in word for word in words):
-        from volgraph.graph.status.text import windows_unescaped
-
         words = [*map(windows_unescaped, words)]
     if words[:1] == ["help"]:
         words = [*words[1:2], "--help"]
@@ -59,17 +62,12 @@ def _run(argv: Sequence[str] | None) -> int:
 
 
 def _run_with_log(args: argparse.Namespace) -> Any:
-    from .daemon.events import logging_to_stderr
-
     with logging_to_stderr(args.log_level, may_block=not args.is_service):
         return args.run(args)
 
 
 def _parse(words: Sequence[str]) -> argparse.Namespace:
     """Parse a command line. Import only the requested command's module, since importing all takes 0.2 s."""
-    from .cli import COMMAND_ALIASES, COMMANDS
-    from .cli.parser import CommandParser, MainParser, close_to
-
     parser = MainParser(prog="volgraph", description=ABOUT, epilog=EPILOG)
     commands = parser.add_subparsers(metavar="COMMAND", required=True, prog="volgraph", parser_class=CommandParser)
     name = COMMAND_ALIASES.get(words[0], words[0]) if words else ""
@@ -85,13 +83,6 @@ def _parse(words: Sequence[str]) -> argparse.Namespace:
 
 def _failed(error: Exception, args: argparse.Namespace) -> int:
     """Print an error that the user can fix, and return the exit status. Any other error is a bug, and is raised."""
-    from volgraph.graph.plugins.reply_checks import InvalidReply
-    from volgraph.graph.status.text import UNNAMED
-    from volgraph.volspec import SpecError
-    from volgraph.volspec.errors import printable
-
-    from .cli.common import EndedBySignal, UsageError, complain, report
-
     if isinstance(error, EndedBySignal):
         return 128 + int(error.args[0])
     if isinstance(error, UsageError):

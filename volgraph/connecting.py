@@ -16,18 +16,22 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager, suppress
 from functools import cache, partial
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 from weakref import WeakSet, ref
+lazy import multiprocessing
+lazy from multiprocessing import util
 
 import anyio
 from attrs import define, field
+lazy import trio
 
-from volgraph.graph import Graph, ReplyFuture, Translator, host
+from volgraph.graph import Graph, ReplyFuture, Seams, Translator, host
 from volgraph.graph.admin import LocalDisk, find_all
 from volgraph.graph.linking.render import options_set
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.runtime import log_queue
 from volgraph.graph.runtime.futures import running_loop
+lazy from volgraph.volspec import Dialect, Params
 
 from .errors import CLOSED
 from .forking import PerProcess
@@ -42,10 +46,6 @@ from .vfs.file_ops import VolumeFiles
 from .vfs.front import note_refusal
 from .vfs.portal import LoopThread, require_native_threads
 from .volume import Volume
-
-if TYPE_CHECKING:
-    from volgraph.graph import Seams
-    from volgraph.volspec import Dialect, Params
 
 # --- the cache of open graphs -----------------------------------------------------------------------------------------
 
@@ -189,8 +189,6 @@ class Keeper:
         if loop is not None:
             self._task = loop.create_task(self._hold())
             return
-        import trio  # imported late: asyncio users need no trio
-
         trio.lowlevel.spawn_system_task(self._hold)
 
     async def _hold(self) -> None:
@@ -250,8 +248,6 @@ def _running_loop() -> object:
     loop = running_loop()
     if loop is not None:
         return loop
-    import trio  # imported late: asyncio users need no trio
-
     return trio.lowlevel.current_trio_token()
 
 
@@ -500,7 +496,6 @@ def _close_all() -> None:
 @cache
 def _hook_worker_exit(process: host.ProcessKey) -> None:
     """Use the exit hook of `multiprocessing`, once per process. Its forked workers skip `atexit`."""
-    from multiprocessing import util
 
     def register(close: Callable[[], None]) -> None:
         util.Finalize(None, close, exitpriority=-sys.maxsize)
@@ -511,7 +506,6 @@ def _hook_worker_exit(process: host.ProcessKey) -> None:
 
 def _close_in_worker() -> None:
     """Close the volumes when `atexit` would: after the threads that the process waits for."""
-    import multiprocessing
 
     def others() -> list[threading.Thread]:
         ours = threading.main_thread(), threading.current_thread()

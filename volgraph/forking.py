@@ -6,6 +6,8 @@ from collections.abc import Callable
 from threading import get_ident
 from types import FrameType
 
+lazy from volgraph.graph.host import process_key
+
 SECONDS_MAX = 60.0
 """The limit on the wait. An import that takes longer is itself blocked, perhaps on this fork."""
 LOOK_SECONDS = 0.0005
@@ -19,8 +21,6 @@ class PerProcess[T]:
     """
 
     def __init__(self, create: Callable[[], T]) -> None:
-        from volgraph.graph.host import process_key  # imported late: every fork imports this module
-
         self._create, self._process_key = create, process_key
         self._values: dict[object, T] = {}
 

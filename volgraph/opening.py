@@ -19,12 +19,15 @@ from volgraph.graph.status.diagnosis import absences, not_up
 from volgraph.graph.status.text import lines
 from volgraph.volspec import Dialect, Params, Spec, SpecError, load, parse
 from volgraph.volspec.reading import SCHEME as SCHEME
+lazy from volgraph.translators.protocol import add_watch, fetch_spec, found_no_server, refuse_local_types
 
 from .errors import CLOSED, StrPath, at_path
 from .text import spec_words
 from .vfs.bricks import bricks_of
 from .vfs.portal import loop_options as loop_options
 from .volume import Volume
+lazy from .reloading import ReloadableGraph
+lazy from .sharing.acquire import enter_or_attach
 
 # --- fetching a spec from a server or glusterd: gluster://HOST[:PORT]/ID ----------------------------------------------
 
@@ -58,8 +61,6 @@ async def fetched(
     Raise EINVAL for a malformed URL, ENOENT for an unknown id, and ETIMEDOUT or another network error if the server is
     unreachable. Raise `SpecError` if the spec is invalid or uses a type that fetched specs may not use.
     """
-    from volgraph.translators.protocol import add_watch, fetch_spec, refuse_local_types
-
     server, port, key = address_of(url)
     try:
         reply = await fetch_spec((seams or Seams()).network, server, key, port, wait)
@@ -88,8 +89,6 @@ async def fetch_with_retry(
     seams: Seams | None = None,
 ) -> Spec:
     """Like `fetched`, but retry while the server may not have started yet."""
-    from volgraph.translators.protocol import found_no_server
-
     clock = (seams or Seams()).clock
     until = clock.monotonic() + wait
     while True:
@@ -263,8 +262,6 @@ async def linked(
 
 def made_reloadable(graph: Graph) -> Graph:
     """Return the graph to enter in place of one that was linked from a spec, so that it can be reloaded."""
-    from .reloading import ReloadableGraph
-
     return ReloadableGraph(graph)
 
 
@@ -290,8 +287,6 @@ async def entered(graph: Graph, wait: float, brief: bool = False) -> AsyncIterat
     graph.options.one_shot = brief
     async with AsyncExitStack() as stack:
         if bricks_of(graph) or graph.is_reloadable:  # a reload may add the first local brick
-            from .sharing.acquire import enter_or_attach
-
             graph = await enter_or_attach(stack, graph, wait, brief)
         else:
             await stack.enter_async_context(graph)

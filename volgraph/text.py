@@ -9,15 +9,13 @@ import io
 import os
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, TextIO
+from typing import TextIO
 
 from volgraph.graph import host
 from volgraph.graph.status.text import SpecWords as SpecWords
 from volgraph.graph.status.text import human as human
 from volgraph.graph.status.text import quoted as quoted
-
-if TYPE_CHECKING:
-    from volgraph.graph import Graph
+lazy from volgraph.graph import Graph
 
 
 def text_defaults(mode: str, encoding: str | None, newline: str | None) -> tuple[str | None, str | None]:

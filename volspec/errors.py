@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 from itertools import islice
+lazy import difflib
 
 from .problem import Problem
 from .problem import printable as printable  # re-exported for other packages
@@ -76,8 +77,6 @@ class Problems:
 
 def nearest(word: str, candidates: Iterable[str]) -> str | None:
     """Return the candidate closest to `word`, or None if none is similar. Only the first `CANDIDATES_MAX` count."""
-    import difflib  # imported late: only needed for errors
-
     alike = [
         candidate
         for candidate in islice(candidates, CANDIDATES_MAX)

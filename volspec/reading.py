@@ -4,6 +4,7 @@ import errno
 import os
 import re
 from typing import Literal
+lazy from difflib import get_close_matches
 
 from .assembly import Assembly
 from .decoding import NOT_TEXT, SAVE_AS, EncodingError, decode_text, with_line_feeds
@@ -15,6 +16,7 @@ from .problem import Problem
 from .source import FILE_SIZE_MAX, FIRST, VOLFILE_LINE_END, YAML_LINE_END, Source
 from .spec import YAML_SUFFIXES as YAML_SUFFIXES
 from .spec import Spec
+lazy from .yaml_form import YamlReader
 
 type Dialect = Literal["modern", "1.3"]
 """The grammar of a volfile: that of current GlusterFS, or of GlusterFS 1.3."""
@@ -51,8 +53,6 @@ def parse(
     loose = dialect == "1.3"
     assembly = Assembly(problems, last_option_wins=loose)
     if format == "yaml":
-        from .yaml_form import YamlReader  # imported late: yaml loads slowly, and most specs are volfiles
-
         YamlReader(text, filler, assembly, problems).file()
     else:
         Parser(tokens(text, filler, problems), filler, assembly, problems, any_order=loose).file()
@@ -122,8 +122,6 @@ def in_cluster(text: str) -> str:
 
 def _beside(filename: str) -> str:
     """Return the most similarly named spec file in the directory of a missing one, or ""."""
-    from difflib import get_close_matches
-
     directory, name = os.path.split(filename)
     try:
         specs = [each for each in os.listdir(directory or ".") if each.endswith((".vol", *YAML_SUFFIXES))]

@@ -3,6 +3,7 @@
 import errno
 import os
 from contextlib import ExitStack, suppress
+lazy import tempfile
 
 import attrs
 
@@ -119,8 +120,6 @@ def _private_file(directory: str, cleanup: ExitStack) -> tuple[int, str]:
     Windows ignores a file's mode. But since Python 3.11.10 and 3.12.4, a directory with mode 0700 gets a private ACL,
     which a file inherits and keeps when it is renamed.
     """
-    import tempfile  # imported late: few processes save a spec
-
     if not hasattr(os, "geteuid"):
         directory = os.path.join(directory, f".spec-{os.urandom(6).hex()}")
         os.mkdir(directory, 0o700)

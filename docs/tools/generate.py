@@ -8,6 +8,7 @@ import argparse
 import inspect
 import re
 import textwrap
+from annotationlib import Format, get_annotations
 from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import cache
@@ -22,6 +23,7 @@ from volgraph.cli import pages as translator_pages
 from volgraph.cli.completion import parsers
 from volgraph.cli.pages import GENERATED, cell, write_page
 from volgraph.graph import FOPS, FopKind, Translator, fops, misplaced_nodes, replies, types
+from volgraph.graph.plugins.class_checks import signature_of
 from volgraph.testing.conformance import catalog
 
 REFERENCE = Path(__file__).parents[1] / "reference"
@@ -229,7 +231,7 @@ FOP_HEADINGS = {
 
 def fop_signature(name: str) -> str:
     """Return the signature as a translator would write it in an override."""
-    signature = inspect.signature(getattr(fops.Fops, name))
+    signature = signature_of(getattr(fops.Fops, name))
     parameters = [
         f"{each.name}: {each.annotation}" + ("" if each.default is each.empty else f" = {each.default}")
         for each in list(signature.parameters.values())[1:]
@@ -287,8 +289,10 @@ def default_of(field: attrs.Attribute) -> str:
 def record_section(cls: type) -> Iterator[str]:
     yield f"### {cls.__name__}\n"
     yield inspect.getdoc(cls) + "\n"
+    written = {name: text for base in cls.__mro__ for name, text in get_annotations(base, format=Format.STRING).items()}
     rows = [
-        (f"`{each.name}`", f"`{each.type}`".replace(" | ", "` or `"), default_of(each)) for each in attrs.fields(cls)
+        (f"`{each.name}`", f"`{written[each.name]}`".replace(" | ", "` or `"), default_of(each))
+        for each in attrs.fields(cls)
     ]
     yield table(("Field", "Type", "Default"), rows)
     if properties := [f"`{name}`" for name, each in vars(cls).items() if isinstance(each, property)]:

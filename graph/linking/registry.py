@@ -9,13 +9,10 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import cache
 from importlib import import_module
-from typing import TYPE_CHECKING
+lazy from importlib.metadata import EntryPoint, entry_points
 
 from ..plugins.class_checks import TranslatorClassError, reject_undecorated
 from ..translator import Translator
-
-if TYPE_CHECKING:
-    from importlib.metadata import EntryPoint
 
 # --- built-in types ---------------------------------------------------------------------------------------------------
 # `pyproject.toml` also declares these as entry points, for other tools. volgraph does not read them there, because
@@ -146,8 +143,6 @@ def load_class(reference: str) -> type[Translator]:
     module, _, name = reference.partition(":")
     if not module or not name:
         raise ValueError(f"'{reference}' is not a class reference: write module:Class")
-    from importlib.metadata import EntryPoint
-
     return _load(EntryPoint(name=reference, value=reference, group=GROUP))
 
 
@@ -189,8 +184,6 @@ def is_overridden(name: str) -> bool:
 @cache
 def _entry_points() -> dict[str, tuple[EntryPoint, ...]]:
     """Return the entry points of plugins by type name. A duplicate is an error only for specs that use that type."""
-    from importlib.metadata import entry_points
-
     found: dict[str, tuple[EntryPoint, ...]] = {}
     for entry in entry_points(group=GROUP):
         others = found.get(entry.name, ())

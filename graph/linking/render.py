@@ -5,6 +5,7 @@ No traversal of the graph is recursive, because specs may be deep.
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
+lazy import json
 
 import attrs
 from attrs import frozen
@@ -89,8 +90,6 @@ def dot(top: Translator) -> str:
 
 def as_json(top: Translator) -> str:
     """Return JSON with the top's name and every node, children first: name, type, non-default options, children."""
-    import json  # deferred: every command imports this module, and few need json
-
     nodes = [
         {
             "name": node.name,

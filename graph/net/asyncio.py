@@ -5,7 +5,6 @@ import errno
 import ipaddress
 import re
 import socket
-import sys
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -29,8 +28,9 @@ from .base import (
     ReceiveBuffer,
     Receiver,
 )
-from .sockopts import drop_on_fork, is_path, keep_alive, unregister_socket
+from .sockopts import drop_on_fork, is_path, keep_alive, reset_if_self_connected, unregister_socket
 from .unix import listening, peer_of, require_unix_sockets
+lazy from . import trio, windows
 
 NEXT_ADDRESS_SECONDS = 0.25
 """How long a connection attempt runs before that to the host's next address begins (RFC 8305). trio does the same."""
@@ -120,9 +120,7 @@ async def _connect_to_any(addresses: Sequence[tuple[Any, ...]]) -> socket.socket
 async def _connect_socket(unconnected: socket.socket, address: Any) -> None:
     unconnected.setblocking(False)
     if isinstance(running_loop(), getattr(asyncio, "ProactorEventLoop", ())):
-        from .windows import connect_overlapped
-
-        await connect_overlapped(unconnected, address)
+        await windows.connect_overlapped(unconnected, address)
         return
     try:
         unconnected.connect(address)
@@ -149,8 +147,6 @@ class Sockets:
         loop = running_loop()
         try:
             if loop is None:
-                from . import trio
-
                 return await trio.connect(host, port, receiver)
 
             def made() -> LoopConnection:
@@ -159,8 +155,6 @@ class Sockets:
             if is_path(host):
                 _, connection = await loop.create_unix_connection(made, host)
             elif IS_WINDOWS:
-                from . import windows
-
                 winner = await _connect_to_any(await _addresses(loop, host, port))
                 windows.WindowsTransport(loop, winner, connection := made())
             elif _is_numeric(host) and "%" not in host:  # asyncio resolves a scope in its executor
@@ -186,13 +180,9 @@ class Sockets:
             return await self.accept_on(listening(host), accept)
         loop = running_loop()
         if loop is None:
-            from . import trio
-
             return await trio.listen(host, port, accept)
         made = partial(LoopConnection, loop, None, accept)
         if IS_WINDOWS:
-            from . import windows
-
             return windows.WindowsListener(loop, await _addresses(loop, host, port), made)
         is_name = host and not _is_numeric(host)
         hosts = list(dict.fromkeys(each[4][0] for each in await _addresses(loop, host, port))) if is_name else host
@@ -203,13 +193,10 @@ class Sockets:
         """Take over a unix socket that is already listening."""
         loop = running_loop()
         if loop is None:
-            from . import trio
-
             return trio.accept_on(bound, accept)
-        listen = loop.create_unix_server
-        if sys.version_info >= (3, 13):  # the caller removes the file, as on every other loop
-            listen = partial(listen, cleanup_socket=False)
-        return LoopListener(await listen(partial(LoopConnection, loop, None, accept), sock=bound), 0)
+        made = partial(LoopConnection, loop, None, accept)
+        # The caller removes the socket's file, as on every other loop.
+        return LoopListener(await loop.create_unix_server(made, sock=bound, cleanup_socket=False), 0)
 
     async def resolve(self, host: str) -> Sequence[str]:
         try:
@@ -275,8 +262,6 @@ class LoopConnection(asyncio.BufferedProtocol):
             host, port = (self._transport.get_extra_info("peername") or ("gone", 0))[:2]
             self.peer = f"{host}:{port}"
             if connected is not None:
-                from .sockopts import reset_if_self_connected  # deferred: needed only with servers
-
                 keep_alive(connected)
                 if self._accept is None and reset_if_self_connected(connected):
                     self.is_self_connected, self._receiver = True, None  # `connect` raises, so do not call `lost`

@@ -6,13 +6,12 @@ it uses the reply. If a lock fop raises anything but an OSError, the lock is rel
 Only classes from outside volgraph are wrapped; mypy checks the others.
 """
 
-import inspect
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import lru_cache, partial
 from inspect import isawaitable, iscoroutinefunction
 from traceback import walk_tb
 from types import CoroutineType, FunctionType
-from typing import Any, NoReturn
+from typing import Any, NoReturn, get_args
 
 import attrs
 
@@ -23,7 +22,7 @@ from ..logs import get_logger, log_ignored
 from ..runtime.futures import ReadyReply
 from ..translator import Translator
 from ..types import EntryLockCommand, Iatt, LockCommand, LockType, as_buffer
-from .class_checks import is_plugin, plugin_classes
+from .class_checks import is_plugin, plugin_classes, signature_of
 
 log = get_logger()
 
@@ -86,7 +85,7 @@ async def release_leaked_lock(
 
 def _unlock(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Any]:
     """Return the arguments of the unlock that matches a lock call."""
-    given = inspect.signature(getattr(Translator, name)).bind(None, *args, **kwargs).arguments
+    given = signature_of(getattr(Translator, name)).bind(None, *args, **kwargs).arguments
     if "flock" in given:
         given |= {"command": LockCommand.SET, "flock": attrs.evolve(given["flock"], type=LockType.UNLOCK)}
     else:
@@ -202,8 +201,8 @@ def _is_of_plugin(work: CoroutineType[Any, Any, Any]) -> bool:
 
 
 def _reply_class(name: str) -> type[Any]:
-    written = getattr(Fops, name).__annotations__["return"].removeprefix("Awaitable[").removesuffix("]")
-    return getattr(replies, written)  # type: ignore[no-any-return]
+    (reply,) = get_args(getattr(Fops, name).__annotations__["return"])
+    return reply  # type: ignore[no-any-return]
 
 
 # --- reply contents ---------------------------------------------------------------------------------------------------

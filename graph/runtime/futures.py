@@ -9,6 +9,8 @@ from collections.abc import Callable, Generator
 from functools import partial
 from typing import Any, NoReturn
 
+lazy import trio
+
 from .. import replies
 
 running_loop = asyncio._get_running_loop
@@ -136,8 +138,6 @@ def _wake(future: asyncio.Future[None]) -> None:
 
 def _suspended_on_trio(wakers: list[Callable[[], None]]) -> Generator[Any, Any]:
     """Suspend the current task until the callback that this appends to `wakers` is called."""
-    import trio  # deferred: asyncio applications do not need trio
-
     task = trio.lowlevel.current_task()
 
     def reschedule() -> None:

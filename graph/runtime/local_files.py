@@ -11,6 +11,8 @@ import time
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
+lazy import fcntl
+lazy import tempfile
 
 from ..host import IS_LINUX, geteuid
 from ..logs import best_effort, get_logger
@@ -66,8 +68,6 @@ def runtime_path() -> str:
 def _windows_runtime_path() -> str:
     if local := os.environ.get("LOCALAPPDATA"):
         return os.path.join(local, "Temp", "volgraph")  # outside Temp, each app from the Store sees its own files
-    import tempfile
-
     log.warning("LOCALAPPDATA is not set, so this process and the user's others cannot share which replicas are stale")
     return os.path.join(tempfile.gettempdir(), "volgraph")
 
@@ -140,8 +140,6 @@ if sys.platform == "win32":
 else:
 
     def create_marker(path: Path, contents: bytes) -> int:
-        import fcntl  # deferred, here and below: WebAssembly lacks it
-
         begun = path.with_suffix(".begun")  # a reader would remove it before it is locked
         fd = os.open(begun, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         try:
@@ -156,8 +154,6 @@ else:
         return fd
 
     def read_marker(path: Path) -> bytes | None:
-        import fcntl
-
         with path.open("rb") as file:
             if is_own(os.fstat(file.fileno())):
                 try:
@@ -183,8 +179,6 @@ def sync_file(fd: int) -> None:
     """Make a file that is open for writing survive a power loss. On macOS, fsync leaves it in the drive's cache."""
     os.fsync(fd)
     if sys.platform == "darwin":
-        import fcntl
-
         try:
             fcntl.fcntl(fd, getattr(fcntl, "F_FULLFSYNC", 51))
         except OSError as error:  # network file systems have only fsync

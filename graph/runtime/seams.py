@@ -17,6 +17,7 @@ from typing import Any, Protocol
 
 import anyio
 from attrs import define, field
+lazy import trio
 
 from .. import host
 from ..net.asyncio import Sockets
@@ -94,8 +95,6 @@ class Pool:
         loop = running_loop()
         if loop is not None:
             return lambda: _unless_ended(lambda: loop.call_soon_threadsafe(self._drain))
-        import trio
-
         token = trio.lowlevel.current_trio_token()
         return lambda: _unless_ended(lambda: token.run_sync_soon(self._drain))
 

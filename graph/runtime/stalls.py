@@ -10,6 +10,7 @@ import math
 from ..graph import children_first
 from ..translator import Translator
 from .seams import boottime_here
+lazy from ..admin import Remote, find_all
 
 RECHECK_SECONDS = 0.1
 """How long a check stays valid. No lease is shorter than a second."""
@@ -32,8 +33,6 @@ class StallGuard:
         now = self._now()
         if now < self._valid_until:
             return False
-        from ..admin import Remote, find_all  # imported late: `volgraph.graph` does not need the control plane
-
         if any(remote.session_in_doubt for remote in find_all(children_first(self._top), Remote).values()):
             return True
         self._valid_until = now + RECHECK_SECONDS

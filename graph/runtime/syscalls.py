@@ -9,16 +9,15 @@ import struct
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from functools import cache
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
+lazy import ctypes
+lazy import sqlite3
 
 from ..host import IS_LINUX
 
 if IS_LINUX:
     import fcntl
 
-if TYPE_CHECKING:
-    import ctypes
-    import sqlite3
 
 # --- calls through the C library --------------------------------------------------------------------------------------
 # Python lacks these, at least in some builds. conda's Python targets old systems and has no `os.copy_file_range`.
@@ -26,8 +25,6 @@ if TYPE_CHECKING:
 
 def fallocate(fd: int, mode: int, offset: int, length: int) -> None:
     """fallocate(2). Python has only posix_fallocate, which takes no mode and may write zeros instead."""
-    import ctypes  # deferred, here and below: rarely needed
-
     call = _function("fallocate64", "fallocate")
     if call is None:
         raise _error(errno.EOPNOTSUPP)
@@ -39,8 +36,6 @@ def fallocate(fd: int, mode: int, offset: int, length: int) -> None:
 
 def syncfs(fd: int) -> None:
     """syncfs(2)."""
-    import ctypes
-
     call = _function("syncfs")
     if call is None:
         os.sync()
@@ -52,8 +47,6 @@ def copy_file_range(
     src: int, dst: int, count: int, offset_src: int | None = None, offset_dst: int | None = None
 ) -> int:
     """copy_file_range(2), with the arguments of `os.copy_file_range`."""
-    import ctypes
-
     call = _function("copy_file_range")
     if call is None:
         raise _error(errno.ENOSYS)
@@ -67,8 +60,6 @@ def copy_file_range(
 
 def is_ordinary_directory(path: str) -> bool:
     """Return whether a directory is on one of Linux's own file systems, without `casefold`. False if unknown."""
-    import ctypes
-
     ext4, xfs, btrfs, f2fs, tmpfs, overlay = 0xEF53, 0x58465342, 0x9123683E, 0xF2F52010, 0x01021994, 0x794C7630
     fs_ioc_getflags, fs_casefold_fl = 0x80006601 | struct.calcsize("l") << 16, 0x40000000
     call, result = _function("statfs64", "statfs"), ctypes.create_string_buffer(256)
@@ -88,8 +79,6 @@ def is_ordinary_directory(path: str) -> bool:
 
 def birth_time_ns(fd: int) -> int:
     """Return when an open file was created, by statx(2). Return 0 if the system or file system does not record it."""
-    import ctypes
-
     at_empty_path, statx_btime = 0x1000, 0x800
     call, result = _function("statx"), ctypes.create_string_buffer(256)
     if call is not None and call(fd, b"", at_empty_path, statx_btime, result):
@@ -102,8 +91,6 @@ def birth_time_ns(fd: int) -> int:
 
 @cache
 def _library() -> ctypes.CDLL:
-    import ctypes
-
     return ctypes.CDLL(None, use_errno=True)
 
 
@@ -205,8 +192,6 @@ class Disk:
 
     def database(self, path: str) -> sqlite3.Connection:
         """Open a database in autocommit mode. This seam sees only its commits and the fsync of its log."""
-        import sqlite3  # deferred: rarely needed
-
         return sqlite3.connect(path, isolation_level=None)
 
     def mounting_id(self, fd: int) -> str:

@@ -2,7 +2,6 @@
 
 import asyncio
 import errno
-import sys
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import copy_context
@@ -14,6 +13,7 @@ from typing import Any
 import anyio
 import anyio.abc
 import anyio.lowlevel
+lazy import trio
 
 from ..errors import fail
 from .futures import Awaited, ReplyFuture, running_loop
@@ -99,8 +99,6 @@ class Tasks:
         """No daemon can start any more, because the graph is closed or the task that opened it was cancelled."""
         self._closed = False
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._cancellations = 0
-        """The number of cancellation requests that were pending when the graph was opened."""
         self._cancel_work: dict[Callable[[], object], Coroutine[Any, Any, Any]] = {}
         """One cancel function per piece of work in progress."""
         self._steps: dict[asyncio.Task[None], _Steps] = {}
@@ -121,27 +119,11 @@ class Tasks:
 
     async def __aenter__(self) -> Tasks:
         self._loop = running_loop()
-        self._cancellations = self._count_cancellations()
         self._workers = anyio.create_task_group()
         await self._workers.__aenter__()
         self._starter = self._start_daemons()
         self._workers.start_soon(lambda coroutine: coroutine, self._starter)
         return self
-
-    def _count_cancellations(self) -> int:
-        task = self._loop and asyncio.current_task()
-        return task.cancelling() if task else 0
-
-    def forget_past_cancellations(self) -> None:
-        """Clear stale cancellation requests. Call this when closing the graph, unless a cancellation closes it.
-
-        Before Python 3.13, an `asyncio.TaskGroup` in which a task failed leaves its parent marked as cancelled. anyio
-        would act on that, and closing a volume would raise CancelledError.
-        """
-        if sys.version_info >= (3, 13):
-            return
-        for _ in range(self._count_cancellations() - self._cancellations):
-            asyncio.current_task().uncancel()  # type: ignore[union-attr]
 
     async def finish(self) -> None:
         """Cancel the daemons and wait for work in progress. Nodes stop afterwards, because the work needs them.
@@ -235,8 +217,6 @@ class Tasks:
 
     def _start_on_trio[R](self, work: Coroutine[Any, Any, R], future: ReplyFuture[R]) -> None:
         """Run `work` in a system task, which is not cancelled with its caller or with the application's tasks."""
-        import trio  # deferred: asyncio applications do not need trio
-
         scope = trio.CancelScope()
         self._cancel_work[scope.cancel] = work
 

@@ -15,17 +15,17 @@ import unicodedata
 from collections.abc import Callable, Iterator
 from functools import partial
 from importlib.util import find_spec
-from typing import TYPE_CHECKING
 
 import attrs
+lazy from cryptography.exceptions import InvalidTag
+lazy from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
+lazy from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+lazy from cryptography.hazmat.primitives.hashes import SHA256
+lazy from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+lazy from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 
 from volgraph.graph import Buffer, SecretFile, host
 from volgraph.volspec import EncodingError, decode_text
-
-if TYPE_CHECKING:
-    from cryptography.hazmat.primitives.ciphers import Cipher
-    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-    from cryptography.hazmat.primitives.ciphers.modes import ECB
 
 type Random = Callable[[int], bytes]
 """A source of random bytes. Only test vectors replace `os.urandom`: a seeded source would repeat nonces."""
@@ -39,12 +39,6 @@ NONCE_BYTES = 16
 OVERHEAD_BYTES = NONCE_BYTES + 16
 CONTENTS = b"contents"
 """The purpose of file contents. What is sealed for one purpose is not authentic for another."""
-
-
-def _aes_gcm(key: bytes) -> AESGCM:
-    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-
-    return AESGCM(key)
 
 
 # --- contents ---------------------------------------------------------------------------------------------------------
@@ -61,9 +55,6 @@ class Key:
 
     def derive(self, purpose: bytes, salt: bytes | None = None) -> bytes:
         """Return 32 bytes that depend on the master key, the purpose and the salt."""
-        from cryptography.hazmat.primitives.hashes import SHA256
-        from cryptography.hazmat.primitives.kdf.hkdf import HKDF
-
         return HKDF(SHA256(), KEY_BYTES, salt, b"volgraph cipher 1 " + purpose).derive(self._master)
 
     def new_header(self) -> bytes:
@@ -75,10 +66,8 @@ class Key:
             raise OSError(errno.EBADMSG, "the header is damaged, or belongs to another key")
         return FileKey(self.derive(purpose, header), self._random)
 
-    def checksum_cipher(self, salt: bytes) -> Cipher[ECB]:
+    def checksum_cipher(self, salt: bytes) -> Cipher[modes.ECB]:
         """Return AES for one block of 16 bytes: a checksum of plaintext, which must stay that long."""
-        from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
-
         return Cipher(algorithms.AES(self.derive(b"checksum", salt)), modes.ECB())
 
     def seal(self, plain: Buffer, purpose: bytes = CONTENTS) -> bytes:
@@ -96,11 +85,8 @@ class FileKey:
     """Encrypts and decrypts the blocks of one file."""
 
     def __init__(self, key: bytes, random: Random) -> None:
-        from cryptography.exceptions import InvalidTag
-
-        self._aead = _aes_gcm(key)
+        self._aead = AESGCM(key)
         self._random = random
-        self._invalid = InvalidTag, ValueError  # ValueError: too short to hold a nonce
 
     def seal(self, index: int, plain: Buffer) -> bytes:
         nonce = self._random(NONCE_BYTES)
@@ -110,7 +96,7 @@ class FileKey:
         """Decrypt one block. Raise EBADMSG if it is not authentic at this index."""
         try:
             return self._aead.decrypt(stored[:NONCE_BYTES], stored[NONCE_BYTES:], index.to_bytes(8))
-        except self._invalid:
+        except InvalidTag, ValueError:  # ValueError: too short to hold a nonce
             raise OSError(errno.EBADMSG, f"block {index} is not authentic") from None
 
 
@@ -195,8 +181,6 @@ def wrap(master: bytes, passphrase: bytes, cost: int, random: Random = os.urando
 
 def unwrap(wrapped: bytes, passphrase: bytes) -> bytes:
     """Return the master key. Raise EKEYREJECTED for a wrong passphrase, and EBADMSG for a malformed value."""
-    from cryptography.exceptions import InvalidTag
-
     if len(wrapped) != _WRAPPED_BYTES or not wrapped.startswith(WRAPPED_MAGIC) or wrapped[4] not in SCRYPT_COSTS:
         raise OSError(errno.EBADMSG, "the key record is damaged")
     preamble = wrapped[:_PREAMBLE_BYTES]
@@ -207,9 +191,7 @@ def unwrap(wrapped: bytes, passphrase: bytes) -> bytes:
 
 
 def _wrapping_key(preamble: bytes, passphrase: bytes) -> AESGCM:
-    from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
-
-    return _aes_gcm(Scrypt(preamble, KEY_BYTES, 1 << preamble[4], 8, 1).derive(passphrase))
+    return AESGCM(Scrypt(preamble, KEY_BYTES, 1 << preamble[4], 8, 1).derive(passphrase))
 
 
 @attrs.frozen

@@ -1,14 +1,12 @@
 """debug/io-stats: keeps a profile of its subtree."""
 
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 import attrs
 
 from volgraph.graph import Translator, option
 from volgraph.graph.options import boolean
-
-if TYPE_CHECKING:
-    from volgraph.graph.profile import Profile
+lazy from volgraph.graph.profile import Profile
 
 
 @attrs.define(eq=False)
@@ -34,8 +32,6 @@ class IoStats(Translator):
 
     async def start(self) -> None:
         if self.count_fop_hits:
-            from volgraph.graph.profile import Profile  # deferred: stock volfiles do not need it
-
             self.profile = Profile(self)
             self.profile.start()
 

@@ -16,7 +16,7 @@ import os
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING
+lazy import ssl
 
 import attrs
 from attrs import frozen
@@ -25,9 +25,6 @@ from volgraph.graph import fail
 from volgraph.graph.host import IS_WINDOWS
 from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.options import unless
-
-if TYPE_CHECKING:
-    import ssl
 
 log = get_logger()
 
@@ -278,8 +275,6 @@ def tls_context(
     server: bool, own_cert: str, private_key: str, ca_list: str, ciphers: str | None = None, check_host: bool = True
 ) -> ssl.SSLContext:
     """Build the TLS context for a client or server. Raise an `OSError` that names any unusable file."""
-    import ssl  # imported late: it is slow to load, and few volumes use TLS
-
     for option, path in (("ssl-own-cert", own_cert), ("ssl-private-key", private_key), ("ssl-ca-list", ca_list)):
         if IS_WINDOWS and path in (OWN_CERT, PRIVATE_KEY, CA_LIST):
             raise OSError(errno.EINVAL, f"set transport.socket.{option}: on Windows, any user can create {path}")
@@ -306,8 +301,6 @@ def tls_context(
 
 def _unusable(error: OSError, subject: str, option: str) -> OSError:
     """Return the error to raise for `error`. `SSLError` is an `OSError` whose number is not an errno."""
-    import ssl
-
     if isinstance(error, ssl.SSLError):
         return OSError(errno.EINVAL, f"TLS cannot use transport.socket.{option}", subject)
     return fail(error.errno or errno.EINVAL, subject)

@@ -10,7 +10,9 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+lazy import ssl
+lazy from ssl import SSLContext
 
 from volgraph.graph import SecretFile
 from volgraph.graph.logs import get_logger, log_ignored
@@ -18,9 +20,6 @@ from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy
 from volgraph.volspec.errors import printable
 
 from .auth import tls_context
-
-if TYPE_CHECKING:
-    from ssl import SSLContext
 
 log = get_logger()
 
@@ -150,8 +149,6 @@ class TlsFiles(SecretFile[LoadedTls]):
         return self._expiry(now, _read_certificates(self._own_cert), _read_certificates(self._ca_list))
 
     def mismatches(self) -> Sequence[str]:
-        import ssl  # imported late: it is slow to load, and few volumes use TLS
-
         if not (os.path.isfile(self._own_cert) and os.path.isfile(self.path)):  # a pipe can be read only once
             return ()
         try:  # the empty password prevents a prompt

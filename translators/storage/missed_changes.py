@@ -10,13 +10,13 @@ from abc import ABC, abstractmethod
 from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Collection, Iterable, Mapping
+from functools import cached_property
 from itertools import islice
 from typing import NamedTuple
 
 import attrs
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Gfid, Iatt, Xdata, fail
-from volgraph.graph._caching import cached_property
 from volgraph.graph.xdata import MISSED_KEY, ONE_NAME_KEY, PRE_IMAGE_KEY
 
 from ..common.missed_changes import (

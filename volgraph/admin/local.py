@@ -2,10 +2,10 @@
 
 import math
 from collections.abc import Sequence
+from functools import cached_property
 from typing import Any
 
 from volgraph.graph import Graph
-from volgraph.graph._caching import cached_property
 from volgraph.graph.admin import Checkable, Finding, MigrationProgress, MigrationReport, Remaining, find_all
 from volgraph.graph.following import RestorePoint, RestoreProgress, RestoreReport
 from volgraph.graph.healing import Backlog, HealReport, Progress

@@ -20,11 +20,25 @@ from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextma
 from datetime import date, datetime, timedelta
 from functools import partial
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from unicodedata import combining, normalize
+lazy from difflib import get_close_matches
 
 import anyio
 from attrs import frozen
+lazy from rich import box
+lazy from rich.console import Console
+lazy from rich.progress import (
+    BarColumn,
+    DownloadColumn,
+    Progress,
+    SpinnerColumn,
+    TextColumn,
+    TimeElapsedColumn,
+    TransferSpeedColumn,
+)
+lazy from rich.table import Table
+lazy from rich.text import Text
 
 from volgraph.graph import Graph, Translator, all_that_is_wrong, host, load_class
 from volgraph.graph.linking.registry import type_name
@@ -39,6 +53,7 @@ from volgraph.volspec import Spec, SpecError, load, parse
 from volgraph.volspec.errors import printable
 from volgraph.volspec.reading import SCHEME, in_cluster, not_found, partition_spec, spec_text
 from volgraph.volspec.source import FILE_SIZE_MAX
+lazy from volgraph.translators.cluster.afr import HealReport
 
 from ..errors import detail_of, origin_notes
 from ..opening import YAML, fetch_with_retry, fetched, graph_of, volume_on
@@ -48,9 +63,8 @@ from ..vfs.portal import loop_options
 from ..vfs.resolver import components
 from ..volume import Volume
 from . import COMMAND_ALIASES, COMMANDS, JOBS, SERVICES, startup
-
-if TYPE_CHECKING:
-    from volgraph.translators.cluster.afr import HealReport
+lazy from ..daemon.reloads import running_spec
+lazy from ..fuse.mountpoint import TYPE, mounted_at, real_path
 
 log = get_logger()
 
@@ -426,13 +440,9 @@ async def _file_or_running_spec(name: str) -> str | Spec:
     """Return the name of a spec file as it is. For a mount point, return the spec that the mount runs."""
     if os.path.isfile(name):
         return name
-    from ..fuse.mountpoint import TYPE, mounted_at, real_path
-
     point = mounted_at(real_path(name))
     if point is None or point.type != TYPE:
         return name
-    from ..daemon.reloads import running_spec
-
     if (spec := await running_spec(name)) is None:
         error = IsADirectoryError(errno.EISDIR, "is a mount point whose process does not share its spec", name)
         raise with_remedies(error, [Remedy(f"name its spec instead: {quoted(point.source)}")])
@@ -538,11 +548,6 @@ def strokes() -> Strokes:
 
 def table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     if watched():
-        from rich import box
-        from rich.console import Console
-        from rich.table import Table
-        from rich.text import Text
-
         drawn = Table(*headers, box=box.SIMPLE_HEAD, header_style="bold")
         for row in rows:
             drawn.add_row(*(Text(cell) for cell in row))
@@ -562,9 +567,6 @@ def progress(title: str, total: int | None = None) -> Iterator[Callable[[str, in
     if not watched():
         yield lambda path, size: None
         return
-    from rich.console import Console
-    from rich.progress import BarColumn, DownloadColumn, Progress, SpinnerColumn, TextColumn, TransferSpeedColumn
-
     columns = (SpinnerColumn(), TextColumn("{task.description}", markup=False), BarColumn(), DownloadColumn())
     with Progress(*columns, TransferSpeedColumn(), console=Console(stderr=True), transient=True) as shown:
         task = shown.add_task(printable(title), total=total)
@@ -607,9 +609,6 @@ def at_work(title: str) -> Iterator[Callable[[str], None]]:
     if not watched():
         yield PeriodicProgress(title, time.monotonic).set_text
         return
-    from rich.console import Console
-    from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
-
     columns = (SpinnerColumn(), TextColumn("{task.description}", markup=False), TimeElapsedColumn())
     with Progress(*columns, console=Console(stderr=True), transient=True) as shown:
         task = shown.add_task(printable(title), total=None)
@@ -741,8 +740,6 @@ async def _is_there(volume: Volume, path: str) -> bool:
 
 
 def _like(name: str, others: Sequence[str]) -> str:
-    from difflib import get_close_matches
-
     plain = {_plain(other): other for other in others}
     if _plain(name) in plain:
         return plain[_plain(name)]

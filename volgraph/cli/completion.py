@@ -7,6 +7,8 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import Any
 
+lazy import shtab
+
 from . import COMMAND_ALIASES, COMMANDS
 from .common import UsageError, add_command
 from .parser import MainParser
@@ -31,8 +33,6 @@ def register(commands: Any) -> None:
 def completion(args: argparse.Namespace) -> None:
     if find_spec("shtab") is None:
         raise UsageError("completion needs the package shtab", 'in the volgraph checkout, run: pip install ".[cli]"')
-    import shtab
-
     parser = MainParser(prog="volgraph")
     commands = parser.add_subparsers(parser_class=argparse.ArgumentParser)
     _register_all(commands)

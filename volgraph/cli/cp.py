@@ -21,6 +21,7 @@ from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.status import Remedy
 from volgraph.graph.status.text import with_remedies
 from volgraph.volspec.reading import YAML_SUFFIXES
+lazy from volgraph.translators.cluster.distribute import link_file_target
 
 from ..admin.membership import children_of_mirrors
 from ..copy import Copy, LocalTree, Tree
@@ -81,8 +82,6 @@ class OneCopy(VolumeTree):
 
     @asynccontextmanager
     async def reading(self, path: str, follow: bool) -> AsyncIterator[VolumeReader]:
-        from volgraph.translators.cluster.distribute import link_file_target  # lazy import: only --copy needs it
-
         async with VolumeTree.reading(self, path, follow) as reader:
             if not reader.size and (place := await link_file_target(self.volume.graph.top, Loc(reader.file._fd.gfid))):
                 fact = f"{self.volume.graph.top.name} has only a link to this file, which is stored on {place}"

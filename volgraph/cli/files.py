@@ -40,6 +40,7 @@ from .common import (
     volumes,
     warn_if_new,
 )
+lazy from ..volume import refuse_link_onto_its_file
 
 type Work = Callable[[argparse.Namespace, Volume, VolumePath], Awaitable[None]]
 
@@ -263,8 +264,6 @@ async def rm(args: argparse.Namespace, volume: Volume, where: VolumePath) -> Non
 
 
 async def mv(args: argparse.Namespace) -> None:
-    from ..volume import refuse_link_onto_its_file
-
     old, new = full_path(args.old), full_path(args.new)
     if not is_same_spec(old.spec, new.spec):
         raise UsageError("mv works within one volume", "use cp, then rm")

@@ -11,7 +11,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby
 from pathlib import PurePosixPath
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import attrs
 from attrs import define, field, frozen
@@ -23,14 +23,12 @@ from volgraph.graph.status.diagnosis import remedies_in
 from volgraph.graph.status.text import duration, hint, hints
 from volgraph.graph.status.tree import NodeStatus, nodes_of
 from volgraph.volspec.errors import printable
+lazy from volgraph.graph.admin import Finding
 
 from ..admin.health import offline, with_spec
 from ..text import SpecWords, human
 from .common import DirectoryCounts
 from .files import when
-
-if TYPE_CHECKING:
-    from volgraph.graph.admin import Finding
 
 
 def lines_of(

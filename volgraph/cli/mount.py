@@ -16,6 +16,14 @@ from .common import add_command, add_spec_options, require_spec_first, seconds, 
 from .keep import add_http_option, http_address
 from .parser import close_to
 from .reload import run_service
+lazy from ..admin.bricks import BrickLog
+lazy from ..daemon.daemon import Monitor, Plan, ServiceManager, monitored, start_mount_tasks
+lazy from ..daemon.reloads import accepting_reloads, reloads_on_hangup
+lazy from ..fuse.mount import in_background, mounted
+lazy from ..fuse.mountpoint import usable
+lazy from ..opening import SCHEME, made_reloadable, volume_on
+lazy from ..text import SpecWords
+lazy from .common import linked, one_volume, warn_if_new
 
 # --- -o: options in the syntax of mount(8), such as ro,cache=5 --------------------------------------------------------
 # Options accumulate over repeated `-o`, and the later of two opposites wins. An unknown option is refused, because a
@@ -114,25 +122,12 @@ def start(args: argparse.Namespace) -> int:
     require_spec_first("mount", args.spec, args.directory)
     apply_options(args)
     if not args.background:
-        from ..daemon.daemon import ServiceManager
-
         return int(run_service(mount, args, ServiceManager().ready))
-    from ..fuse.mount import in_background
-
     return in_background(lambda ready: int(run_service(mount, args, ready)))
 
 
 async def mount(args: argparse.Namespace, ready: Callable[[], None]) -> int:
     """Serve the mount until it is unmounted or a signal arrives."""
-    from ..admin.bricks import BrickLog
-    from ..daemon.daemon import Monitor, Plan, monitored, start_mount_tasks
-    from ..daemon.reloads import accepting_reloads, reloads_on_hangup
-    from ..fuse.mount import mounted
-    from ..fuse.mountpoint import usable
-    from ..opening import SCHEME, made_reloadable, volume_on
-    from ..text import SpecWords
-    from .common import linked, one_volume, warn_if_new
-
     graph = one_volume(await linked(args, args.spec), args.spec)
     source = args.spec if args.spec.startswith(SCHEME) else os.path.abspath(args.spec)
     usable(graph, args.directory, source)  # fail early, not after waiting for the volume

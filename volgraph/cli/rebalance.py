@@ -6,13 +6,14 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from itertools import groupby
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import anyio
 
 from volgraph.graph.status import SPEC, Remedy, hint
 from volgraph.graph.status.text import duration
 from volgraph.volspec.errors import printable
+lazy from volgraph.graph.admin import MigrationReport
 
 from ..admin import Admin, admin_of, without_self_heal
 from ..opening import started
@@ -28,9 +29,6 @@ from .common import (
     spec_options_of,
 )
 from .heal_output import Speed, hint_lines
-
-if TYPE_CHECKING:
-    from volgraph.graph.admin import MigrationReport
 
 ABOUT = (
     "Clients can keep reading and writing meanwhile. If the command is interrupted, run it again to resume. Each file"

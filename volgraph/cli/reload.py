@@ -7,7 +7,7 @@ import os
 import signal
 import sys
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import anyio
 
@@ -18,9 +18,8 @@ from volgraph.volspec.errors import printable
 from volgraph.volspec.reading import SCHEME, not_found
 
 from .common import EndedBySignal, add_command, complain, report, run
-
-if TYPE_CHECKING:
-    from ..daemon.reloads import Runner
+lazy from ..daemon.reloads import Runner, ignore_hangups, raise_descriptor_limit, reloads_on_hangup, runners_of
+lazy from ..fuse.mountpoint import is_mount
 
 log = get_logger()
 
@@ -48,8 +47,6 @@ def register(commands: Any) -> None:
 
 
 async def reload(args: argparse.Namespace) -> int:
-    from ..daemon.reloads import runners_of
-
     runners = runners_of(args.spec)
     if not runners:
         raise _nothing_to_reload(args.spec)
@@ -76,8 +73,6 @@ async def _reload(runner: Runner, anyway: bool) -> int:
 
 
 def _nothing_to_reload(name: str) -> OSError:
-    from ..fuse.mountpoint import is_mount
-
     if is_mount(name):
         fact = "it was not mounted by volgraph mount from a spec file, or that process has exited"
         return refusal(errno.ESRCH, f"{name}: {fact}", Remedy("in Python, call reconfigure on the volume"))
@@ -95,8 +90,6 @@ def _nothing_to_reload(name: str) -> OSError:
 
 def run_service(work: Callable[..., Awaitable[Any]], *args: object) -> Any:
     """Like `run`, for a command that uses `accepting_reloads`. SIGHUP stops it only if it has a terminal."""
-    from ..daemon.reloads import raise_descriptor_limit
-
     if not hasattr(signal, "SIGHUP"):  # Windows, which does not limit sockets either
         return run(work, *args)
     raise_descriptor_limit()
@@ -104,8 +97,6 @@ def run_service(work: Callable[..., Awaitable[Any]], *args: object) -> Any:
 
 
 async def _until_hangup(work: Callable[..., Awaitable[Any]], *args: object) -> Any:
-    from ..daemon.reloads import ignore_hangups, reloads_on_hangup
-
     def stop() -> None:
         log.warning("stopping on SIGHUP, because this process has a terminal; to reload, run: volgraph reload")
         scope.cancel()

@@ -32,6 +32,8 @@ from .common import (
     table,
 )
 from .pages import default_of, facts_of, page, summary_of
+lazy from ..daemon.reloads import expiry_in_runners
+lazy from ..spec_checks import nesting_warnings, spec_warnings
 
 FORMATS = ("tree", "mermaid", "dot", "json", "vol", "yaml")
 SPEC_HELP = "a spec file, or gluster://HOST[:PORT]/ID"
@@ -67,8 +69,6 @@ def register(commands: Any) -> None:
 
 
 async def check(args: argparse.Namespace) -> int:
-    from ..spec_checks import nesting_warnings, spec_warnings
-
     status, graphs = 0, dict[str, Graph]()
     for spec in args.specs:
         try:
@@ -101,8 +101,6 @@ async def _outdated_certificates(graph: Graph, spec: str) -> list[str]:
     """Return a warning for each expiring certificate that a running process has, and the files no longer do."""
     if not (secrets := [each for each in all_secrets(graph.top) if each.rotates]):
         return []
-    from ..daemon.reloads import expiry_in_runners
-
     now, reload = graph.seams.clock.time_ns() / 1e9, Remedy("to load the new one", ("volgraph", "reload", spec))
     on_disk = {problem for secret in secrets for problem in secret.expiry_on_disk(now)}
     outdated = [(pid, problem) for pid, problem in await expiry_in_runners(spec) if problem not in on_disk]

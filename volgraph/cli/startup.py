@@ -14,6 +14,7 @@ import io
 import os
 import sys
 from typing import Any
+lazy import ctypes
 
 IS_WINDOWS = os.sep == "\\"
 """As in `graph.host`, whose package takes too long to import for `--help`."""
@@ -87,8 +88,6 @@ def _adapt_windows_streams() -> None:
 
 def _enable_ansi(standard_handle: int) -> bool:
     """Let a console interpret escape sequences. Return False if the stream is not a console."""
-    import ctypes
-
     kernel, mode = ctypes.WinDLL("kernel32"), ctypes.c_ulong()  # type: ignore[attr-defined]
     handle = ctypes.c_void_p(kernel.GetStdHandle(standard_handle))
     if not kernel.GetConsoleMode(handle, ctypes.byref(mode)):

@@ -11,7 +11,7 @@ import time
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import AsyncExitStack, aclosing
 from itertools import count
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import anyio
 
@@ -21,12 +21,12 @@ from volgraph.graph.status.text import counted, moment
 from volgraph.graph.status.tree import Fields
 from volgraph.volspec.errors import printable
 from volgraph.volspec.reading import SCHEME, not_found
+lazy from volgraph.graph.profile import slow_replicas
 
 from .common import UsageError, add_command, complain, describe, run, seconds, strokes
-
-if TYPE_CHECKING:
-    from ..daemon.reloads import Runner
-    from ..daemon.traffic import Traffic
+lazy from ..daemon.reloads import QUERY_SECONDS, Runner, runners_of
+lazy from ..daemon.traffic import Traffic
+lazy from ..fuse.mountpoint import is_mount
 
 ABOUT = (
     "Each frame covers one interval, and names any replica that is much slower than the others. A process counts only"
@@ -59,8 +59,6 @@ class Frame(NamedTuple):
 
 
 async def top(args: argparse.Namespace) -> int:
-    from ..daemon.reloads import runners_of
-
     if not INTERVAL_MIN <= args.interval < math.inf:
         raise UsageError(f"top: --interval must be finite, and at least {INTERVAL_MIN}")
     if args.count is not None and args.count < 1:
@@ -83,9 +81,6 @@ async def top(args: argparse.Namespace) -> int:
 
 async def _frames(runner: Runner, failures: list[OSError]) -> AsyncGenerator[Frame]:
     """Yield the traffic since the previous frame. If the process fails, report that, add it to `failures`, and end."""
-    from ..daemon.reloads import QUERY_SECONDS
-    from ..daemon.traffic import Traffic
-
     earlier = None
     try:
         async with runner.connected("profile") as ask:
@@ -104,8 +99,6 @@ async def _frames(runner: Runner, failures: list[OSError]) -> AsyncGenerator[Fra
 
 
 def _nothing_to_watch(name: str) -> OSError:
-    from ..fuse.mountpoint import is_mount
-
     in_python = Remedy("to profile a Python program, use Volume.profile")
     if is_mount(name):
         return refusal(errno.ESRCH, f"{name}: its process has exited, or is not volgraph mount", in_python)
@@ -137,8 +130,6 @@ def _as_text(frames: Sequence[Frame], failures: Sequence[OSError]) -> str:
 
 def _lines(frame: Frame, width: int | None) -> Iterator[str]:
     """Format a frame, followed by an empty line. Only the rows of the table are cut to `width`."""
-    from volgraph.graph.profile import slow_replicas
-
     traffic, snapshot = frame.traffic, frame.traffic.labelled()
     yield printable(f"{frame.role}, pid {frame.pid}: {snapshot.seconds:.1f} s until {moment(time.time())}")
     lines = snapshot.render(rates=True, strokes=strokes(), fops=2).split("\n")

@@ -5,16 +5,18 @@ import errno
 import os
 import time
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from volgraph.graph.status import Remedy
 from volgraph.graph.status.text import with_remedies
+lazy from volgraph.graph.runtime.processes import is_stopped
 
 from ..fuse import require_fuse
 from .common import add_command, report
-
-if TYPE_CHECKING:
-    from ..fuse.mountpoint import MountPoint
+lazy from ..fuse import mountpoint
+lazy from ..fuse.mountpoint import TYPE, MountPoint, bind_mounts, mounted_at, mounts_inside, real_path, users_of
+lazy from ..fuse.status import is_dead, liveness_sockets
+lazy from ..fuse.status import servers as still_serving
 
 SETTLING_SECONDS = 60.0
 """How long to wait for the mount's process to exit. It first finishes the operations in flight."""
@@ -35,10 +37,6 @@ def register(commands: Any) -> None:
 
 
 def unmount(args: argparse.Namespace) -> int:
-    from ..fuse import mountpoint
-    from ..fuse.mountpoint import TYPE, mounted_at, mounts_inside, real_path, users_of
-    from ..fuse.status import is_dead, liveness_sockets
-
     require_fuse()
     place = real_path(args.directory)
     point = mounted_at(place)
@@ -78,12 +76,6 @@ def _wait_for_end(point: MountPoint, servers: set[bytes], directory: str) -> Non
 
 def _why_running(point: MountPoint, servers: set[bytes]) -> tuple[str, str, list[Remedy]]:
     """Return the name of the mount's process, a clause on the mounts that keep it running, and the remedies."""
-    from volgraph.graph.runtime.processes import is_stopped
-
-    from ..fuse.mountpoint import bind_mounts
-    from ..fuse.status import liveness_sockets
-    from ..fuse.status import servers as still_serving
-
     pids, places, remedies = still_serving(point, servers), [], []
     if liveness_sockets(point) <= servers:  # otherwise a new mount has reused the device number
         for pid, directory in islice(bind_mounts(point), USERS_SHOWN):
@@ -100,8 +92,6 @@ def _why_running(point: MountPoint, servers: set[bytes]) -> tuple[str, str, list
 
 
 def _have_ended(point: MountPoint, servers: set[bytes], within: float) -> bool:
-    from ..fuse.status import liveness_sockets
-
     until = time.monotonic() + within
     while servers & liveness_sockets(point):
         if time.monotonic() > until:

@@ -16,6 +16,16 @@ from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.healing import HealItem
 from volgraph.graph.status import SPEC, Remedy
 from volgraph.volspec.errors import printable
+lazy from volgraph.translators.common.cluster import (
+    DATABASE_LOGS,
+    database_of,
+    file_of,
+    is_block_copy,
+    is_conflict_copy,
+    may_be_conflict_copy_of,
+    may_be_shortened,
+    without_tag,
+)
 
 from ..text import SpecWords
 from ..vfs.dirs import stat_result
@@ -104,8 +114,6 @@ def _whole_files(found: Iterable[tuple[str, os.stat_result]]) -> Iterator[str]:
 
 
 def _is_block_copy(path: str) -> bool:
-    from volgraph.translators.common.cluster import is_block_copy
-
     return is_block_copy(host.fsencode(posixpath.basename(path)))
 
 
@@ -146,8 +154,6 @@ def _advice(
 
 async def _has_database_log(volume: Volume, paths: Sequence[str]) -> bool:
     """Return whether one of these files, which share a directory, is the log of a database or has one."""
-    from volgraph.translators.common.cluster import DATABASE_LOGS, database_of
-
     logs = {database_of(host.fsencode(posixpath.basename(path))) + suffix for path in paths for suffix in DATABASE_LOGS}
     return not logs.isdisjoint(map(host.fsencode, await volume.listdir(posixpath.dirname(paths[0]))))
 
@@ -157,8 +163,6 @@ async def _free_name_for(volume: Volume, directory: str) -> str:
 
     Part of a table keeps its leading `_`.
     """
-    from volgraph.translators.common.cluster import without_tag
-
     above, kept = posixpath.split(directory)
     name, number = posixpath.join(above, host.fsdecode(without_tag(host.fsencode(kept)))), 2
     while await volume.exists(f"{name}-{number}"):
@@ -183,16 +187,12 @@ async def _risk_of(volume: Volume, version: str, st: os.stat_result) -> Risk | N
 
 
 def _file_of(version: str) -> str:
-    from volgraph.translators.common.cluster import file_of
-
     above, name = posixpath.split(version)
     return posixpath.join(above, host.fsdecode(file_of(host.fsencode(name))))
 
 
 async def _real_file_of(volume: Volume, version: str) -> str:
     """Return the path of a conflict copy's original, even if the copy's name was truncated."""
-    from volgraph.translators.common.cluster import may_be_conflict_copy_of, may_be_shortened
-
     above, name = posixpath.split(version)
     if may_be_shortened(host.fsencode(name)) and not await volume.exists(_file_of(version)):
         names = await volume.listdir(above)
@@ -204,8 +204,6 @@ async def _real_file_of(volume: Volume, version: str) -> str:
 
 def count_conflict_copies_among(healed: Iterable[HealItem | Finding]) -> int:
     """Count the conflict copies among these objects."""
-    from volgraph.translators.common.cluster import is_conflict_copy
-
     return sum(is_conflict_copy(posixpath.basename(item.path)) for item in healed if item.path is not None)
 
 
@@ -214,8 +212,6 @@ async def _below(volume: Volume, path: str) -> Sequence[tuple[str, os.stat_resul
 
     A directory that was saved as a whole counts as one.
     """
-    from volgraph.translators.common.cluster import is_conflict_copy
-
     st = await volume.lstat(path)
     if is_conflict_copy(host.fsencode(posixpath.basename(path))):
         return [(path, st)]

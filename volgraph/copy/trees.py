@@ -16,7 +16,7 @@ import shutil
 import stat as mode_bits
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, contextmanager
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 import anyio
 from attrs import define, field
@@ -28,16 +28,16 @@ from volgraph.graph.runtime.local_names import LocalNames, require_storable
 from volgraph.graph.transparency import look_through
 from volgraph.graph.xdata import HOLDER_KEY
 from volgraph.translators.storage.base import FILE_SYSTEM_XATTRS, HOST_XATTRS
+lazy from volgraph.graph import Space
+lazy from volgraph.graph.status.tree import NodeStatus
+lazy from volgraph.translators.storage.changelog import is_arbiter_marker
 
 from ..text import human
 from ..vfs.bricks import bricks_of
 from ..vfs.dirs import stat_result
 from ..vfs.file import IO_BYTES_MAX, File, Mode
 from ..vfs.file_ops import VolumeFiles
-
-if TYPE_CHECKING:
-    from volgraph.graph import Space
-    from volgraph.graph.status.tree import NodeStatus
+lazy from ..admin import admin_of
 
 log = get_logger()
 
@@ -730,8 +730,6 @@ class VolumeTree:
 
     async def _require_bytes(self, gfid: Gfid) -> None:
         """Raise ENODATA if the volume is one replica of a mirror, opened alone, and only an arbiter for this file."""
-        from volgraph.translators.storage.changelog import is_arbiter_marker
-
         top, counters = self.volume.graph.top, b""
         key = f"trusted.afr.{top.name}"
         with ignoring(log, errno.ENODATA, errno.ERANGE, *NO_XATTRS):  # the xattr is absent unless a mirror wrote it
@@ -814,8 +812,6 @@ class VolumeTree:
                 if more > (free := free_in_volume(space, self._user)):
                     holder = (space.xdata or {}).get(HOLDER_KEY)
                     name = holder.decode(errors="replace") if isinstance(holder, bytes) else ""
-                    from ..admin import admin_of  # imported late: few copies get here
-
                     return more - max(free, max_file_space(await admin_of(self.volume.graph).status(), name))
         return 0
 

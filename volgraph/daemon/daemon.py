@@ -8,7 +8,6 @@ import os
 import socket
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, AsyncExitStack, asynccontextmanager, nullcontext
-from typing import TYPE_CHECKING
 
 from attrs import frozen
 
@@ -29,9 +28,8 @@ from ..vfs.attr_ops import VolumeAttributes
 from ..vfs.staging import remove_abandoned
 from .events import EventHook, HealReporter, events_sent_to, log_back, log_down, log_lost, log_quarantine, log_up
 from .schedule import ScrubSchedule, follows_advice, healers_of, start_heal_triggers
-
-if TYPE_CHECKING:
-    from .web import HealthPage
+lazy from .httpd import HttpServer
+lazy from .web import GraphSource, HealthPage
 
 # --- state events: volume down or up, replica quarantined -------------------------------------------------------------
 
@@ -176,9 +174,6 @@ async def monitored(plan: Plan, seams: Seams) -> AsyncIterator[Monitor]:
         if plan.http is None:
             yield Monitor()
             return
-        from .httpd import HttpServer
-        from .web import HealthPage
-
         page = HealthPage(plan.spec)
         server = HttpServer(seams, tasks, *plan.http, page.pages, any_host=("/metrics",))
         stack.enter_context(events_sent_to(page))
@@ -235,8 +230,6 @@ def _start_reports(
     heals = HealReporter(graph, spec, healers)
     graph.tasks.start_daemon(heals.run())
     if monitor.page is not None:
-        from .web import GraphSource
-
         monitor.page.source = GraphSource(graph, spec, heals)
     return heals
 

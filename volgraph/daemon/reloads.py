@@ -22,6 +22,7 @@ import struct
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from typing import Any
+lazy import resource
 
 import anyio
 from attrs import frozen
@@ -41,11 +42,15 @@ from volgraph.translators.common.protocol_number import PROTOCOL, protocol_of, r
 from volgraph.volspec import Spec, SpecError, parse
 from volgraph.volspec.reading import SCHEME
 from volgraph.volspec.source import FILE_SIZE_MAX
+lazy from volgraph.graph.profile import Profile
 
 from ..admin import admin_of
 from ..admin.health import Health, judge
 from ..text import spec_words
 from . import loopback
+lazy from ..fuse.mountpoint import TYPE, mounted_at, real_path
+lazy from ..fuse.status import servers
+lazy from .traffic import Traffic
 
 log = get_logger()
 
@@ -100,8 +105,6 @@ def _is_trusted(uid: int) -> bool:
 
 def raise_descriptor_limit() -> None:
     """Raise the soft limit to the hard one. Shells and systemd keep it at 1,024 for programs that use select(2)."""
-    import resource  # not on Windows
-
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = max(soft, MACOS_OPEN_MAX) if hard == resource.RLIM_INFINITY else hard  # macOS may refuse "unlimited"
     try:
@@ -208,10 +211,6 @@ class Reloader:
                     await _send(writer, answer=await self._reply(request))
 
     async def _serve_profile(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        from volgraph.graph.profile import Profile
-
-        from .traffic import Traffic
-
         self._watchers.add(writer)
         try:
             with Profile(self._graph) as profile:
@@ -395,9 +394,6 @@ def _listeners() -> list[tuple[bytes, ...]]:
 
 def runners_of(name: str) -> list[Runner]:
     """Return the process that serves a mount point, or all processes that run a spec."""
-    from ..fuse.mountpoint import TYPE, mounted_at, real_path
-    from ..fuse.status import servers
-
     point = None if name.startswith(SCHEME) else mounted_at(real_path(name))
     pids = servers(point) if point is not None and point.type == TYPE else None
     keys = set() if pids is not None else {key.encode() for key in _keys(os.path.expanduser(name))}

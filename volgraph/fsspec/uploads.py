@@ -13,6 +13,7 @@ from volgraph.graph import Iatt, Loc, NewAttributes, Translator, fail
 from volgraph.graph.errors import ABSENT, is_outcome_unknown
 from volgraph.graph.features import features_of
 from volgraph.graph.logs import best_effort, get_logger, ignoring
+lazy from volgraph.translators.features.trash import DIRECTORY_KEY
 
 from ..copy.trees import CAPABILITY, NEVER_COPIED
 from ..errors import TRIES_MAX
@@ -86,8 +87,6 @@ class Overwrite(WholeValue):
 
         That writer may still be running, or have been killed. Either way it has a temporary file.
         """
-        from volgraph.translators.features.trash import DIRECTORY_KEY  # imported late: few files have links
-
         volume, target, has_trash = self._volume, self._target, False
         with ignoring(log, errno.ENODATA, *UNSUPPORTED):
             has_trash = bool(await volume.getxattr("/", DIRECTORY_KEY))

@@ -16,6 +16,7 @@ import time
 from collections.abc import Iterator, Set
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
+lazy import fcntl
 
 from attrs import frozen
 
@@ -311,8 +312,6 @@ def _locked(place: str) -> Iterator[None]:
 
     The lock is on the parent directory. Any user can hold that, so the block runs without it after `LOCK_SECONDS`.
     """
-    import fcntl  # not on every platform
-
     with ExitStack() as stack:
         with best_effort(log):
             parent = os.open(os.path.dirname(place), os.O_RDONLY | os.O_DIRECTORY)

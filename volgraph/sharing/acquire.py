@@ -22,6 +22,9 @@ from ..vfs.bricks import bricks_of, overlaps
 from .control_socket import prepare_sharing, start_listener
 from .plugins import warn_of_uncompared
 from .successor import Successor
+lazy from .client import FailoverClient
+lazy from .fingerprint import described, difference
+lazy from .rpc import NOT_LISTENING, ask
 
 log = get_logger()
 
@@ -134,10 +137,6 @@ async def attach(graph: Graph, busy: DiskBusy, seconds: float) -> Graph | None:
     refuse_own(graph, busy)
     if not busy.shares:
         return None
-    from .client import FailoverClient
-    from .fingerprint import described, difference
-    from .rpc import NOT_LISTENING, ask
-
     try:
         with anyio.fail_after(max(seconds, 1.0)):
             there = await ask(graph.seams, list(bricks_of(graph).values()), "volume")
@@ -188,8 +187,6 @@ def _why_not_shared(graph: Graph) -> tuple[str, str]:
 
     Sharing needs the same spec, and both volumes must have been opened by `connect_sync` or fsspec.
     """
-    from .fingerprint import described, difference
-
     bricks = set(map(os.path.realpath, bricks_of(graph).values()))
     for other in list(_owning):
         if bricks & set(map(os.path.realpath, bricks_of(other).values())):
@@ -242,7 +239,5 @@ async def wait_for_ownership(graph: Graph, wait: float, waits_for: Callable[[Dis
 
 
 async def _ask_successor_to_exit(graph: Graph) -> None:
-    from .rpc import ask
-
     with best_effort(log):  # the owner has just exited
         await ask(graph.seams, list(bricks_of(graph).values()), "make_way")

@@ -9,7 +9,6 @@ import os
 import socket
 from contextlib import ExitStack, suppress
 from functools import partial
-from typing import TYPE_CHECKING
 
 import anyio
 from attrs import define
@@ -25,10 +24,7 @@ from volgraph.graph.runtime.local_files import runtime_dir
 
 from .address import SOCKET_NAME, fallback_socket_path, socket_of
 from .plugins import settings_of
-
-if TYPE_CHECKING:
-    from .server import ControlServer, ControlSession
-
+lazy from .server import ControlServer, ControlSession
 
 log = get_logger()
 
@@ -192,8 +188,6 @@ class ControlSockets:
 
     def _on_connect(self, sessions: list[ControlSession], connection: Connection) -> Receiver:
         if self._server is None:
-            from .server import ControlServer
-
             self._server = ControlServer.above(self._graph)
         session = self._server.accept_client(connection)
         sessions[:] = [*(each for each in sessions if not each.ended), session]

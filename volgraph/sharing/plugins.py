@@ -6,7 +6,6 @@ in both. Any plugin setting may be a secret, so they are compared by hash and ne
 
 import ast
 import hashlib
-import inspect
 import os
 from collections.abc import Iterable, Iterator, Mapping
 from functools import lru_cache
@@ -18,7 +17,7 @@ from attrs import define
 
 from volgraph.graph import Option, Translator, options_of
 from volgraph.graph.logs import get_logger
-from volgraph.graph.plugins.class_checks import is_plugin, plugin_classes, source_of
+from volgraph.graph.plugins.class_checks import is_plugin, plugin_classes, signature_of, source_of
 
 # --- plugin code ------------------------------------------------------------------------------------------------------
 # The source text is hashed, because bytecode differs between Python versions.
@@ -143,7 +142,7 @@ def warn_of_uncompared(nodes: Iterable[Translator]) -> None:
 
 def extra_arguments(node: Translator) -> list[str]:
     """Return the names of the arguments that a spec cannot pass: those that are neither options nor defaults."""
-    parameters = inspect.signature(type(node).__init__).parameters
+    parameters = signature_of(type(node).__init__).parameters
     return [
         name
         for name, value in _arguments(node).items()
@@ -155,7 +154,7 @@ def _arguments(node: Translator) -> dict[str, object]:
     """Return the arguments of `__init__`, with defaults, except for name, children and options."""
     args, kwargs = vars(node)["_made_with"]
     try:
-        bound = inspect.signature(type(node).__init__).bind(node, *args, **kwargs)
+        bound = signature_of(type(node).__init__).bind(node, *args, **kwargs)
     except TypeError:  # a copied node, created without `__init__`
         return {}
     bound.apply_defaults()

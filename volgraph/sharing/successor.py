@@ -29,6 +29,7 @@ from volgraph.volspec import Problem, Spec, SpecError
 from ..vfs.bricks import bricks_of
 from .address import on_network_filesystem
 from .plugins import is_importable
+lazy from .export import all_nodes, to_spec
 
 if IS_LINUX:
     import fcntl
@@ -191,8 +192,6 @@ class Successor:
 def _spec_for_keep(graph: Graph) -> Spec | None:
     if graph.spec is not None:
         return graph.spec
-    from .export import all_nodes, to_spec
-
     top = exported_volume(graph.top)
     with suppress(SpecError):
         if all(installed_name(type(node)) for node in all_nodes(top)):
@@ -202,8 +201,6 @@ def _spec_for_keep(graph: Graph) -> Spec | None:
 
 def why_no_command(graph: Graph) -> Problem | None:
     """Return why no command can open a graph's volume, even with `--plugin`, or None if one can."""
-    from .export import all_nodes, to_spec
-
     top = exported_volume(graph.top)
     for node in all_nodes(top):
         if not is_importable(type(node)):

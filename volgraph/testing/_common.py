@@ -14,6 +14,7 @@ from typing import Protocol
 
 from volgraph.graph import Graph, Translator, host
 from volgraph.graph.link import check
+lazy from volgraph.translators.storage.memory import Memory
 
 # --- attributing a call or an error to a line of the program under test -----------------------------------------------
 # Library frames are skipped, because they would mean little to the program's author.
@@ -218,8 +219,6 @@ def own_paths(without: Iterable[str]) -> frozenset[str]:
 
 
 def memory_brick() -> Translator:
-    from volgraph.translators.storage.memory import Memory  # a crash test needs no translator
-
     return Memory("brick")
 
 

@@ -16,7 +16,7 @@ import sys
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial, wraps
-from inspect import iscoroutinefunction, signature, unwrap
+from inspect import iscoroutinefunction, unwrap
 from itertools import permutations
 from typing import Any, ClassVar, Concatenate, NoReturn
 
@@ -29,6 +29,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 
 from volgraph.graph import FOPS, Call, Fd, FopKind, ReplyFuture, Translator, host
 from volgraph.graph.graph import intercept
+from volgraph.graph.plugins.class_checks import signature_of
 from volgraph.opening import graph_of
 from volgraph.translators.storage.memory import Memory, MemoryStore
 from volgraph.volume import Volume
@@ -121,7 +122,7 @@ def step[**P](**strategies: Any) -> Callable[[Callable[Concatenate[Any, P], Awai
     """Like Hypothesis's `rule`, for an async method. The step is recorded, and runs on virtual time."""
 
     def declare(method: Callable[Concatenate[Any, P], Awaitable[None]]) -> Callable[..., None]:
-        parameters = signature(method)
+        parameters = signature_of(method)
 
         def run(self: StackMachine, *args: Any, **kwargs: Any) -> None:
             if self._needs_operator:
@@ -747,7 +748,7 @@ def _parse(machine: type[StackMachine], text: str) -> Program:
 def _check_arguments(machine: type[StackMachine], name: str, args: list[Any], named: dict[str, Any]) -> None:
     """Raise ValueError for a mistyped step, which would otherwise be reported as a failure of the stack."""
     try:
-        given = signature(getattr(machine, name)).bind(machine, *args, **named).arguments
+        given = signature_of(getattr(machine, name)).bind(machine, *args, **named).arguments
     except TypeError as error:
         raise ValueError(f"{name}: {error}") from None
     if isinstance(brick := given.get("brick"), str) and brick not in machine.brick_names:
@@ -790,7 +791,7 @@ def _run_program(machine: StackMachine, program: Program, data: st.DataObject) -
     for name, args, named in setup + program:
         method = getattr(machine, name)
         if name in pending:
-            positional = dict(zip(signature(method).parameters, args, strict=False))
+            positional = dict(zip(signature_of(method).parameters, args, strict=False))
             pending.pop(name).function(machine, **positional, **named)
         else:
             method(*args, **named)

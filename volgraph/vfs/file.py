@@ -3,12 +3,12 @@
 import errno
 import io
 import os
-from collections import deque
+from collections import abc, deque
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
 from functools import lru_cache, partial
 from operator import index
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, NoReturn
+from typing import Any, Concatenate, NoReturn
 from weakref import ref
 
 import anyio
@@ -39,9 +39,6 @@ from ..errors import StrPath, Unpicklable, at_path
 from .client import Caller
 from .dirs import stat_result
 from .front import LockBlock, note_possible_change
-
-if TYPE_CHECKING:
-    from _typeshed import ReadableBuffer
 
 log = get_logger()
 
@@ -93,7 +90,7 @@ class Mode:
         return f"{kind}b+" if self.readable and self.writable else f"{kind}b"
 
 
-def octets(data: ReadableBuffer) -> memoryview:
+def octets(data: abc.Buffer) -> memoryview:
     """Return a byte view of any buffer. Raise TypeError for a non-buffer or a non-contiguous array.
 
     Callers that replace a file do this before they truncate it.

@@ -11,7 +11,6 @@
 """
 
 import errno
-import inspect
 import os
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -42,7 +41,7 @@ from volgraph.graph.admin import Attached, find
 from volgraph.graph.attempt import Attempt, QuorumSource, current_attempt
 from volgraph.graph.features import Features, Resolver, decline_lost_fast_paths, overrides
 from volgraph.graph.logs import get_logger
-from volgraph.graph.plugins.class_checks import is_plugin
+from volgraph.graph.plugins.class_checks import is_plugin, signature_of
 from volgraph.graph.runtime.running import CHANGING_FOPS
 
 from ..errors import TRIES_MAX, at_path
@@ -97,7 +96,7 @@ def volume_call[Method: Callable[..., Coroutine[Any, Any, Any]]](method: Method,
     If its first arguments are `paths`, errors name them, and the method is retried after ESTALE: another client has
     removed the object between path resolution and the fop.
     """
-    signature = cache(lambda: inspect.signature(method))  # computed on the first error
+    signature = cache(lambda: signature_of(method))  # computed on the first error
 
     @wraps(method)
     async def run(*args: Any, **kwargs: Any) -> Any:

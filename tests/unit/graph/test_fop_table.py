@@ -1,6 +1,8 @@
 """The table of fops is complete and typed, and every translator and the wire protocol agree with it."""
 
 import inspect
+from collections.abc import Awaitable
+from typing import get_origin
 
 import pytest
 
@@ -30,7 +32,7 @@ def test_every_fop_takes_call_first_and_is_annotated(name: str) -> None:
     parameters = list(signature.parameters.values())
 
     assert [each.name for each in parameters[:2]] == ["self", "call"]
-    assert "Awaitable[" in signature.return_annotation
+    assert get_origin(signature.return_annotation) is Awaitable
     assert all(each.annotation is not inspect.Parameter.empty for each in parameters[1:])
 
 

@@ -7,6 +7,7 @@ import errno
 import itertools
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from functools import cached_property
 from typing import Any, Concatenate
 
 from attrs import define
@@ -26,7 +27,6 @@ from volgraph.graph import (
     fail,
     fan_out,
 )
-from volgraph.graph._caching import cached_property
 from volgraph.graph.admin import LocalDisk, find
 from volgraph.graph.graph import reached_only_through
 from volgraph.graph.logs import get_logger

@@ -5,8 +5,8 @@ the fop's arguments and reply.
 """
 
 import errno
-import inspect
 from collections.abc import Callable, Sequence
+from functools import cached_property
 from struct import Struct
 from typing import Any, Final
 
@@ -43,8 +43,8 @@ from volgraph.graph import (
     Xdata,
     fail,
 )
-from volgraph.graph._caching import cached_property
 from volgraph.graph.host import errno_from_linux, errno_to_linux
+from volgraph.graph.plugins.class_checks import signature_of
 
 from .fields import KINDS, LISTING, LISTING_PLUS, Layout, Scope, function
 from .xdr import Reader
@@ -339,7 +339,7 @@ def _parameters_of(fop: str) -> list[str]:
         return []
     if fop.startswith("release"):
         return ["fd"]
-    return list(inspect.signature(getattr(Translator, fop)).parameters)[2:]
+    return list(signature_of(getattr(Translator, fop)).parameters)[2:]
 
 
 def _request_value(path: str, parameters: Sequence[str]) -> str:

@@ -19,7 +19,6 @@ import time
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import anyio
 import anyio.abc
@@ -31,12 +30,10 @@ from volgraph.opening import open
 from volgraph.text import SpecWords
 from volgraph.volspec import Params, parse
 from volgraph.volume import Volume
+lazy from volgraph.translators.cluster.afr import HealReport
 
 from ..common import strokes
 from ..heal_output import lines_of
-
-if TYPE_CHECKING:
-    from volgraph.translators.cluster.afr import HealReport
 
 SERVED = """\
 volume brick

@@ -12,7 +12,6 @@ from datetime import UTC, datetime, timedelta
 from importlib import resources
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from attrs import define, field
 
@@ -27,9 +26,7 @@ from ..common import UsageError, report
 from ..init_specs import SpecFile, operand
 from . import units
 from .plan import AUTHORITY, CLIENT, Plan, bricks_in, host_name, host_of, served_by, server_stem
-
-if TYPE_CHECKING:
-    from .authority import Authority
+lazy from .authority import Authority, new_key
 
 AUTHORITY_DIRECTORY, SERVERS, REMOVED, SCRIPT = "authority", "servers", "removed", "install.sh"
 CREDENTIALS = (f"{AUTHORITY}.pem", f"{CLIENT}.key", f"{CLIENT}.pem")
@@ -120,8 +117,6 @@ class Bundle:
 
     def add_servers(self, files: Sequence[SpecFile], authority: Authority, days: int) -> None:
         """Add the servers of one host, and its certificate."""
-        from .authority import new_key
-
         host, key = served_by(files[0]).host, new_key()
         self.host = host.strip("[]")
         self.files[f"{AUTHORITY}.pem"] = authority.certificate
@@ -188,8 +183,6 @@ def _hosts(plan: Plan) -> list[str]:
 
 def _directories(plan: Plan) -> Iterator[tuple[str, dict[str, bytes]]]:
     """Yield each directory with its files. Files of the same name are equal, so a server can also be a client."""
-    from .authority import Authority, new_key
-
     authority, key = Authority.create(), new_key()
     yield AUTHORITY_DIRECTORY, {f"{AUTHORITY}.pem": authority.certificate, f"{AUTHORITY}.key": authority.key}
     credentials = {

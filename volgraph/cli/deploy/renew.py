@@ -3,7 +3,7 @@
 import argparse
 import errno
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.status import Remedy, refusal
@@ -25,9 +25,7 @@ from .layout import (
 )
 from .plan import AUTHORITY, CLIENT, host_name, host_of, server_stem
 from .resize import Deployment, already_a_server, create_server_directory, grow, new_server, served_member, shrink
-
-if TYPE_CHECKING:
-    from .authority import Authority
+lazy from .authority import Authority
 
 log = get_logger()
 
@@ -87,8 +85,6 @@ def renew(args: argparse.Namespace) -> int:
 
 
 def _authority_of(root: Path) -> Authority:
-    from .authority import Authority
-
     key = root / AUTHORITY_DIRECTORY / f"{AUTHORITY}.key"
     if not key.exists():
         raise refusal(errno.ENOENT, f"{key} is missing", Remedy("name the directory that `init --deploy` has written"))

@@ -11,7 +11,6 @@ import re
 import shutil
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING
 
 import attrs
 from attrs import define
@@ -30,9 +29,7 @@ from . import units
 from .layout import REMOVED, SERVERS, Bundle, create_directory, install_commands
 from .plan import CLIENT, SPEC_SUFFIXES, add_tls, check_path, host_name, volume_name
 from .replicas import is_remote, mirror_of, replicas_of, with_replicas
-
-if TYPE_CHECKING:
-    from .authority import Authority
+lazy from .authority import Authority
 
 STAGING = ".new"
 LOCK_OUT = Remedy('to end that, finish the steps above, and then follow "Lock out a host" in the deployment guide')

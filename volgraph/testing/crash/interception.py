@@ -354,10 +354,9 @@ class Watch(WatchedDirectory):
 
     def _write(self, call: str, fd: int, data: Any, *offset: int, syncs: bool = False) -> int:
         obj = self._of(fd)
-        count: int
+        write: Callable[..., int] = self._real[call]
         if obj is None or not len(data):
-            count = self._real[call](fd, data, *offset)
-            return count
+            return write(fd, data, *offset)
         with self._lock:
             flags, size, data = fcntl.fcntl(fd, fcntl.F_GETFL), os.fstat(fd).st_size, memoryview(data).tobytes()
             at = size if flags & os.O_APPEND else offset[0] if offset else os.lseek(fd, 0, os.SEEK_CUR)
@@ -368,7 +367,7 @@ class Watch(WatchedDirectory):
                 f"{self._display_name(obj)}, {_bytes(len(data))} at {at}{', then the disk is full' if fills_up else ''}"
             )
             with self._change("write", what, obj, needs_space=not fills_up), self._touching(fd):
-                count = self._real[call](fd, data, *offset)
+                count = write(fd, data, *offset)
                 if at + count > size:
                     self.log.add({("size", obj): at + count})
                 self.log.add({("data", obj, at): data[:count]})

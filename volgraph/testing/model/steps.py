@@ -8,17 +8,15 @@ that exist at that point, so most steps act on existing objects.
 import stat as mode_bits
 from collections.abc import Callable, Iterator, Sequence
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import attrs
 from hypothesis import strategies as st
+lazy from hypothesis.strategies import SearchStrategy
 
 from volgraph.graph import host
 
 from ..payloads import payload
-
-if TYPE_CHECKING:
-    from hypothesis.strategies import SearchStrategy
 
 type Step = tuple[Any, ...]
 

@@ -22,8 +22,11 @@ from typing import Any, NoReturn
 from weakref import WeakKeyDictionary
 
 import attrs
+lazy import trio
 
 from .transcript import NO_THREADS, STEPS_MAX, SimDeadlock, SimLivelock, Transcript, no_threads, recording, where
+lazy from . import trio_loop
+lazy from .trio_loop import run_on_trio, suspended
 
 type Step = tuple[int, int, asyncio.Handle]
 
@@ -60,8 +63,6 @@ def run[R](
     with outside_loop(), recording(transcript), no_threads(backend):
         try:
             if backend == "trio":
-                from .trio_loop import run_on_trio
-
                 value = run_on_trio(main, seed, transcript)
                 return Finished(value, transcript.digest, transcript.steps, transcript.now)
             with asyncio.Runner(loop_factory=lambda: SimLoop(random.Random(seed), transcript)) as runner:
@@ -93,8 +94,6 @@ def outside_loop() -> Iterator[None]:
             restore.callback(asyncio.set_event_loop, loop)  # `asyncio.run` clears it
         if (sniffio := sys.modules.get("sniffio")) is not None:
             if sniffio.thread_local.name == "trio":
-                from .trio_loop import suspended
-
                 restore.enter_context(suspended())
             restore.callback(setattr, sniffio.thread_local, "name", sniffio.thread_local.name)
             sniffio.thread_local.name = None
@@ -107,8 +106,6 @@ def now() -> float:
     loop = asyncio._get_running_loop()
     if loop is not None:
         return loop.time()
-    import trio
-
     return trio.current_time()
 
 
@@ -118,8 +115,6 @@ def call_later(seconds: float, callback: Callable[[], None]) -> None:
     if loop is not None:
         loop.call_later(seconds, callback)
         return
-    from . import trio_loop
-
     trio_loop.call_later(seconds, callback)
 
 

@@ -218,7 +218,8 @@ class DefaultFops(ProtocolFops):
         spread = fop.__name__ == "readv" and not call.attributes
         if afr.strict_reads and not call.attributes:  # attributes reveal a change since the inspection
             call = attrs.evolve(call, attributes=True)
-        return await read(afr, call, there, lambda child: getattr(child, fop.__name__)(call, there, *args), spread)
+        reply: R = await read(afr, call, there, lambda child: getattr(child, fop.__name__)(call, there, *args), spread)
+        return reply
 
     async def stat[T: (Loc, Fd)](self, call: Call, target: T) -> Attributes:
         afr = self._afr

@@ -5,6 +5,7 @@
 
 from collections.abc import Callable, Collection, Iterator, Sequence, Set
 from enum import IntEnum
+from functools import cached_property
 from typing import Any, Protocol
 
 import attrs
@@ -23,7 +24,6 @@ from volgraph.graph import (
     Translator,
     children_first,
 )
-from volgraph.graph._caching import cached_property
 from volgraph.graph.admin import Checkable, find_all
 from volgraph.graph.features import features_of
 from volgraph.graph.graph import own_nodes, reached_only_through

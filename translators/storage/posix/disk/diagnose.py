@@ -14,6 +14,7 @@ from contextlib import closing
 from itertools import islice
 from pathlib import Path
 from typing import Any, NoReturn
+lazy import tempfile
 
 from volgraph.graph import ROOT_GFID
 from volgraph.graph.logs import best_effort, get_logger
@@ -170,8 +171,6 @@ class ReadOnlyDisk(Disk):
         self._disk.close(self._disk.open(path, os.O_RDONLY))  # SQLite's error would have no errno
         if not os.path.exists(f"{path}-wal"):
             return _in_memory(f"{Path(path).absolute().as_uri()}?immutable=1")
-        import tempfile  # slow to import, and rarely needed
-
         with tempfile.TemporaryDirectory() as scratch:
             for suffix in ("", "-wal"):
                 shutil.copyfile(f"{path}{suffix}", f"{scratch}/copy{suffix}")

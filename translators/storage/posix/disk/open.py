@@ -11,7 +11,9 @@ import stat as mode_bits
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
+lazy import sqlite3
+lazy import tempfile
 
 from volgraph.graph import ROOT_GFID, Gfid
 from volgraph.graph.logs import best_effort, get_logger, ignoring
@@ -40,9 +42,7 @@ from .paths import READ_DIRECTORY, itself, where
 from .recovery import drop_handles_without_gfid
 from .sidecar import FILE_NAME as SIDECAR_FILE
 from .sidecar import SidecarMetadata
-
-if TYPE_CHECKING:
-    import sqlite3
+lazy from . import sidecar
 
 # --- root using another user's brick ----------------------------------------------------------------------------------
 # Everything that root creates below `.glusterfs` is given to the brick's user. Otherwise the user could not access a
@@ -220,8 +220,6 @@ def _open(
         if mode == "xattr":
             _set_root_gfid(brick, directory)
         else:
-            from .sidecar import SidecarMetadata
-
             assert isinstance(store, SidecarMetadata)
             adopt_copied_brick(brick, store)
         owner.begin(markers)
@@ -291,8 +289,6 @@ def _is_initialized(disk: Disk, directory: str, root_fd: int, fd: int) -> bool:
 
 def _open_blank(disk: BlankDisk, root_fd: int, new_gfid: Callable[[], Gfid]) -> Brick:
     """Present a directory as the new brick that it would become. A deleted directory stands in for `.glusterfs`."""
-    import tempfile  # slow to import, and rarely needed
-
     with tempfile.TemporaryDirectory() as empty:
         fd = disk.open(empty, READ_DIRECTORY)
     owner, index = BrickOwner(disk, -1, swept=True, reads=True), DiskIndex(disk, fd, new_gfid, read_only=True)
@@ -541,8 +537,6 @@ def _check_volume(disk: Disk, directory: str, root_fd: int, wanted: str) -> None
 def _store(disk: Disk, directory: str, mode: str, read_only: bool = False) -> InodeMetadata:
     if mode == "xattr":
         return InodeMetadata(disk)
-    from . import sidecar  # imported lazily: SQLite is slow to import, and an xattr brick does not need it
-
     return sidecar.SidecarMetadata(disk, f"{directory}/{RESERVED_IN_ROOT.decode()}/{sidecar.FILE_NAME}", read_only)
 
 

@@ -26,7 +26,8 @@ import struct
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy import sqlite3
 
 from attrs import define, field
 
@@ -43,9 +44,6 @@ from .handles import NEW, handle_name
 from .index import INDEX_DIRECTORY
 from .paths import Where, itself
 from .space import FULL, Ballast
-
-if TYPE_CHECKING:
-    import sqlite3
 
 NAMES = INDEX_DIRECTORY + b"/" + ENTRY_CHANGES.encode()
 CONTENTS = INDEX_DIRECTORY + b"/volgraph-contents"
@@ -386,8 +384,6 @@ class DiskBaselineTable(BaselineTable):
 
     def _do(self, statement: str, *values: object) -> list[Any]:
         """Run a statement and return its rows, or no rows after an error."""
-        import sqlite3  # imported lazily, here and below: a process that only reads does not need it
-
         if self._unusable:
             return []
         try:
@@ -412,8 +408,6 @@ class DiskBaselineTable(BaselineTable):
 
     def _give_up(self, error: Exception) -> None:
         """Disable the table until the brick is reopened. Delete a corrupt database, so that a new one is created."""
-        import sqlite3
-
         log.warning(".glusterfs/%s: %s: out-of-band edits count as conflicts until the next scrub", FILE_NAME, error)
         self._unusable = True
         if getattr(error, "sqlite_errorcode", 0) & 0xFF in (sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CORRUPT):

@@ -22,6 +22,7 @@ from volgraph.translators.cluster.afr.mirror.listing import COPYING
 from volgraph.translators.cluster.afr.mirror.report import on_replicas
 from volgraph.translators.common.cluster import DATABASE_LOGS, UPPER_LAYER_XATTRS, cut
 from volgraph.translators.common.missed_changes import LACKED
+lazy from volgraph.translators.features import shard
 
 from .context import HealContext
 
@@ -211,6 +212,4 @@ CANNOT_BE_KEPT = (
 
 async def has_more_blocks(healing: HealContext, child: int, gfid: Gfid) -> bool:
     """Return whether the sharded file is longer than what this replica stores under its gfid."""
-    from volgraph.translators.features import shard  # lazy: rarely needed
-
     return await shard.has_more_blocks(healing.child(child), healing.call, gfid)

@@ -16,12 +16,12 @@ import errno
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
+from functools import cached_property
 from typing import Any, Protocol
 
 from attrs import define, field
 
 from volgraph.graph import Answers, Call, Fd, Gfid, Loc, ReplyFuture, fail
-from volgraph.graph._caching import cached_property
 from volgraph.graph.attempt import forbid_repeat
 from volgraph.translators.cluster.afr.mirror.changelog import Counters, one_change
 from volgraph.translators.cluster.afr.mirror.lock_types import InodeLock

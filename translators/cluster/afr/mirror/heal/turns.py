@@ -12,13 +12,12 @@ import errno
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 from attrs import define, field
 
 from volgraph.graph import ROOT_LOC, Answers, Call, Flock, LockType, ReplyFuture, State, Translator, children_first
-from volgraph.graph._caching import cached_property
 
 from ..lock_types import InodeLock
 from ..replica_set import ReplicaSet

@@ -8,7 +8,7 @@ import errno
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from attrs import define, field
 
@@ -536,9 +536,6 @@ class CallerLocks:
             error = fail(errno.EINVAL, domain)
             error.add_note(f"an afr above {self._afr.name} needs another name: both would lock in the same domain")
             raise error
-        reply: Acknowledged
         if unlocks:
-            reply = await self.unlock(call, lock, domain)
-        else:
-            reply = (await self.hold(call, lock, domain, waits)).reply
-        return reply
+            return cast(Acknowledged, await self.unlock(call, lock, domain))
+        return cast(Acknowledged, (await self.hold(call, lock, domain, waits)).reply)

@@ -6,8 +6,9 @@ The causes are bugs, cancellation, an outage in a nested mirror, graph shutdown 
 import errno
 import os
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from unittest import mock
+lazy from collections.abc import AsyncIterator
 
 import anyio
 import anyio.abc
@@ -23,9 +24,6 @@ from volgraph.translators.cluster.afr.default.txn import change as change_module
 from volgraph.translators.cluster.afr.default.txn import dir_write as names_module
 from volgraph.translators.cluster.afr.default.txn.transaction import Transaction
 from volgraph.translators.storage.memory import Memory
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 

@@ -5,7 +5,8 @@ Both are released promptly, and a missed operation is recorded before the fop re
 
 import errno
 from contextlib import asynccontextmanager, suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import AsyncIterator
 
 import anyio
 import anyio.lowlevel
@@ -16,9 +17,6 @@ from tests.support.cluster.bench import Bench, FaultyLink, ReplyGate, afr_of, aw
 from volgraph.graph import ROOT_GFID, Fd, Gfid, Graph, Loc, fail
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.storage.memory import Memory
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
