@@ -9,7 +9,6 @@ import math
 import operator
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import accumulate
-from types import MappingProxyType
 from typing import Any, Self
 
 import attrs
@@ -97,7 +96,7 @@ _UNUSED = FopStats()
 
 
 def _used(fops: Mapping[str, FopStats]) -> Mapping[str, FopStats]:
-    return MappingProxyType({name: stats for name, stats in fops.items() if stats.calls or stats.pending})
+    return frozendict({name: stats for name, stats in fops.items() if stats.calls or stats.pending})
 
 
 def _since(later: Mapping[str, FopStats], earlier: Mapping[str, FopStats]) -> dict[str, FopStats]:
@@ -144,10 +143,6 @@ class NodeProfile:
         return sum(self[fop].bytes for fop in WRITES)
 
 
-def _read_only(nodes: Mapping[str, NodeProfile]) -> Mapping[str, NodeProfile]:
-    return MappingProxyType(dict(nodes))
-
-
 @frozen
 class Snapshot:
     """The immutable counts of a period. `snapshot[name]` is a `NodeProfile`, and `str(snapshot)` is the tree.
@@ -159,7 +154,7 @@ class Snapshot:
     """The length of the period."""
     top: str
     """The name of the top node."""
-    nodes: Mapping[str, NodeProfile] = field(converter=_read_only)
+    nodes: Mapping[str, NodeProfile] = field(converter=frozendict)
     """The nodes by name, from the top down. A name that repeats gets a suffix such as `#2`."""
 
     def __getitem__(self, name: str) -> NodeProfile:

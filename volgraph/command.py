@@ -73,7 +73,7 @@ def _parse(words: Sequence[str]) -> argparse.Namespace:
     name = COMMAND_ALIASES.get(words[0], words[0]) if words else ""
     if name in COMMANDS:
         import_module(f"{__package__}.cli.{COMMANDS[name].module}").register(commands)
-        return commands.choices[name].parse_command(words)
+        return commands.choices[name].parse_command(words[1:])
     if name.startswith("-"):
         parser.require_option(name)
     elif words:

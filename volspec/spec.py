@@ -117,8 +117,8 @@ class Spec:
 def _private_file(directory: str, cleanup: ExitStack) -> tuple[int, str]:
     """Create a temporary file that other users cannot read, and return its descriptor and path.
 
-    Windows ignores a file's mode. But since Python 3.11.10 and 3.12.4, a directory with mode 0700 gets a private ACL,
-    which a file inherits and keeps when it is renamed.
+    Windows ignores a file's mode. But a directory with mode 0700 gets a private ACL, which a file inherits and keeps
+    when it is renamed.
     """
     if not hasattr(os, "geteuid"):
         directory = os.path.join(directory, f".spec-{os.urandom(6).hex()}")

@@ -140,7 +140,7 @@ def arguments(parser: argparse.ArgumentParser, *, shared: bool) -> list[argparse
 
 
 def syntax(action: argparse.Action) -> str:
-    """Format an argument. The output of argparse's own formatter differs between Python versions."""
+    """Format an argument as the manual shows it."""
     value = action.metavar or (f"{{{','.join(action.choices)}}}" if action.choices else action.dest.upper())
     if action.option_strings:
         return ", ".join(action.option_strings) + ("" if action.nargs == 0 else f" {value}")

@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import ipaddress
+import os
 import re
 import socket
 import threading
@@ -14,7 +15,7 @@ from typing import Any, cast
 import anyio
 
 from ..errors import fail
-from ..host import IS_PYODIDE, IS_WINDOWS, read_into, strerror
+from ..host import IS_PYODIDE, IS_WINDOWS, strerror
 from ..runtime.futures import ReplyFuture, running_loop
 from ..runtime.markers import MarkerFiles
 from ..types import Buffer
@@ -78,7 +79,7 @@ async def _addresses(loop: asyncio.AbstractEventLoop, host: str, port: int) -> S
 
     try:
         threading.Thread(target=work, name="volgraph-resolver", daemon=True).start()
-    except RuntimeError:  # at the limit on threads, or while the interpreter exits
+    except RuntimeError:  # at the limit on threads
         return resolve()
     return await found
 
@@ -333,7 +334,7 @@ class LoopConnection(asyncio.BufferedProtocol):
         if self._transport is None or self._transport.is_closing() or not self._transport.is_reading():
             return
         try:
-            count = read_into(self._fd, _arriving.view)
+            count = os.readinto(self._fd, _arriving.view)
         except BlockingIOError:
             return
         except OSError as error:  # a socket reports its error only once
@@ -384,13 +385,7 @@ class LoopConnection(asyncio.BufferedProtocol):
     def _write(self, buffers: Sequence[Buffer]) -> None:
         if self._transport is None or self._transport.is_closing():
             return
-        # From Python 3.12 on, asyncio may never drain a trailing empty buffer, and spins instead (CPython gh-155888).
-        self._transport.writelines(buffers if all(buffers) else [each for each in buffers if each])
-        unsent = self._transport.get_write_buffer_size()
-        if unsent > SEND_BUFFER_BYTES_MAX:
+        self._transport.writelines(buffers)
+        if self._transport.get_write_buffer_size() > SEND_BUFFER_BYTES_MAX:
             self._error = fail(errno.ENOBUFS, self.peer)
             self._transport.abort()
-        elif unsent > SEND_HIGH_WATER:
-            # In early 3.12 and 3.13 releases `writelines` ignores the high-water mark, so `resume_writing` would never
-            # be called. Setting the limits makes the transport check it.
-            self._transport.set_write_buffer_limits(SEND_HIGH_WATER, SEND_LOW_WATER)

@@ -104,7 +104,7 @@ def _deliver_to_last_resort(logger: logging.Logger, record: logging.LogRecord) -
     """Bypass the logger's handlers, but not its filters, which may escape or redact the record."""
     if logging.lastResort is None or record.levelno < logging.lastResort.level:
         return
-    if passed := logger.filter(record):  # since Python 3.12, a filter may return another record
+    if passed := logger.filter(record):  # a filter may return another record
         logging.lastResort.handle(passed if isinstance(passed, logging.LogRecord) else record)
 
 
@@ -113,7 +113,7 @@ def _submit(item: Callable[[], object]) -> None:
     if not _delivering.locked():
         try:
             threading.Thread(target=_drain, name="volgraph-log", daemon=True).start()
-        except RuntimeError:  # some versions of Python start no thread at exit
+        except RuntimeError:  # at the limit on threads, or while the interpreter finalizes
             if this_thread.waits:
                 _drain()
 

@@ -58,17 +58,10 @@ class Pool:
 
     def run[R](self, call: Callable[..., R], *args: object) -> Awaitable[R]:
         if len(self._threads) < min(self._in_flight + 1, self._threads_max):
-            try:
-                self._start_thread()
-            except RuntimeError:
-                if threading.main_thread().is_alive():
-                    raise
+            self._start_thread()
         self._in_flight += 1
         future: ReplyFuture[R] = ReplyFuture()
-        if self._threads:
-            self._todo.put((future, call, args))
-        else:  # some releases of Python start no thread once the main thread has ended
-            self._execute(future, call, args)
+        self._todo.put((future, call, args))
         return future
 
     def alone(self, threads: int = THREADS) -> Pool:
@@ -147,7 +140,7 @@ _VERSION_4 = 0x4 << 76 | 0x2 << 62
 class DistinctReadings:
     """Makes the readings of a coarse clock differ, so that they order the events of a process, as they do on Linux.
 
-    The wall clock advances every 15.6 ms on Windows before Python 3.13, and every microsecond on macOS.
+    The wall clock advances every microsecond on macOS, and every 100 ns on Windows.
     """
 
     STEP_NS = 1000  # still distinct as a float of seconds

@@ -30,11 +30,10 @@ class _Steps(Coroutine[Any, Any, None]):
     thrown into the coroutine at the point that it has reached.
     """
 
-    __slots__ = ("_awaited", "_context", "_work")
+    __slots__ = ("_awaited", "_work")
 
     def __init__(self, work: Any) -> None:
         self._work = work
-        self._context = copy_context()  # that of the task is out of reach before Python 3.12
         self._awaited: asyncio.Future[Any] | None = None
 
     @property
@@ -58,7 +57,7 @@ class _Steps(Coroutine[Any, Any, None]):
         self._awaited = None
         if self._work.cr_frame is None:
             raise StopIteration
-        self._awaited = self._context.run(method, *args)
+        self._awaited = method(*args)
         return self._awaited
 
     def close(self) -> None:
@@ -206,7 +205,7 @@ class Tasks:
             if steps.is_ready and not task.cancelling():  # a step could leave the scope that is being cancelled
                 has_stepped = True
                 with _as_current(task), suppress(StopIteration):
-                    steps.send()
+                    task.get_context().run(steps.send)
         return has_stepped
 
     def start_guard(self, guard: Coroutine[Any, Any, None]) -> None:

@@ -296,7 +296,7 @@ def test_concurrent_threads_can_open_same_disks(tmp_path: Path) -> None:
 
 
 def run(code: str, directory: Path) -> str:
-    quiet = "-Wignore:This process:DeprecationWarning"  # Python 3.12 warns of any fork beside threads
+    quiet = "-Wignore:This process:DeprecationWarning"  # Python warns of any fork beside threads
     done = subprocess.run(
         [sys.executable, quiet, "-c", code], cwd=directory, capture_output=True, text=True, timeout=60
     )

@@ -18,7 +18,7 @@ SLOW = "import time\ntime.sleep(0.1)\nwhole = True\n"
 
 def fork():
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # Python 3.12 warns of any fork beside threads
+        warnings.simplefilter("ignore")  # Python warns of any fork beside threads
         return os.fork()
 
 

@@ -3,8 +3,6 @@
 import subprocess
 import sys
 
-import pytest
-
 from tests.support.waiting import HANG_SECONDS
 
 PROGRAM = """
@@ -25,21 +23,15 @@ async def main():
             await file.fsync()
     print("done")
 
-def refuse(thread):
-    raise RuntimeError("can't create new thread at interpreter shutdown")
-
 def work():
     threading.main_thread().join()
-    if sys.argv[2] == "refused":  # as in Python 3.12.1
-        threading.Thread.start = refuse
     asyncio.run(main())
 
 threading.Thread(target=work).start()
 """
 
 
-@pytest.mark.parametrize("new_threads", ["allowed", "refused"])
-def test_host_names_and_blocking_calls_work_after_main_thread_has_ended(tmp_path, new_threads):
-    command = [sys.executable, "-c", PROGRAM, tmp_path, new_threads]
+def test_host_names_and_blocking_calls_work_after_main_thread_has_ended(tmp_path):
+    command = [sys.executable, "-c", PROGRAM, tmp_path]
     done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS)
     assert done.stdout == "done\n", done.stderr

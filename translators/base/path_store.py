@@ -75,7 +75,7 @@ WRITE_BACK_BYTES_MIN = 16 << 20
 """Writes through anonymous fds are buffered up to `cache-size`, but at least this much."""
 CAPACITY = 1 << 50
 """The size that `statfs` reports. That of the store is unknown."""
-MISSING = object()
+MISSING = sentinel("MISSING")
 
 
 class StoreError(Exception):

@@ -80,17 +80,17 @@ class WithoutTraceback(logging.Formatter):
         return ""
 
 
-def run(work: Callable[..., Awaitable[Any]], *args: object) -> Any:
+def run[R](work: Callable[..., Awaitable[R]], *args: object) -> R:
     """Run a command's coroutine on asyncio, with uvloop if it is installed.
 
     SIGTERM, SIGHUP and Ctrl-Break cancel the coroutine, so volumes are still closed and temporary files removed.
     """
     if logging.lastResort is not None:
         logging.lastResort.setFormatter(WithoutTraceback())
-    return anyio.run(_until_signal, work, *args, backend="asyncio", backend_options=loop_options())
+    return anyio.run(partial(_until_signal, work, *args), backend="asyncio", backend_options=loop_options())
 
 
-async def _until_signal(work: Callable[..., Awaitable[Any]], *args: object) -> Any:
+async def _until_signal[R](work: Callable[..., Awaitable[R]], *args: object) -> R:
     scope, received = anyio.CancelScope(), list[int]()
 
     def end(number: int) -> None:

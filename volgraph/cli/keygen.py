@@ -38,8 +38,7 @@ def create_key_file(path: str) -> None:
         raise OSError(errno.EEXIST, f"{path} exists, and a key is never overwritten") from None
     try:
         with open(descriptor, "wb") as file:
-            if hasattr(os, "fchmod"):
-                os.fchmod(descriptor, 0o600)  # whatever the umask
+            os.fchmod(descriptor, 0o600)  # whatever the umask
             file.write(new_key_file())
             file.flush()
             sync_file(descriptor)

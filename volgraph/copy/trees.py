@@ -366,7 +366,7 @@ class LocalWriter:
                 os.ftruncate(self.fd, size)
             owned = _chown(self.fd, st)
             _set_xattrs(self.fd, xattrs)
-            if hasattr(os, "fchmod") and not host.IS_WINDOWS:
+            if not host.IS_WINDOWS:
                 os.fchmod(self.fd, mode_of(st, owned, _local_user()))
                 os.utime(self.fd, ns=(st.st_atime_ns, st.st_mtime_ns))
             else:
@@ -551,7 +551,7 @@ def opened(path: str, flags: int, follow: bool) -> Iterator[int]:
         flags |= host.O_NONBLOCK | host.O_NOCTTY | (0 if follow else host.O_NOFOLLOW)
     fd = os.open(path, flags, PRIVATE)
     try:
-        if flags & host.O_NONBLOCK and hasattr(os, "set_blocking"):
+        if flags & host.O_NONBLOCK:
             os.set_blocking(fd, True)
         yield fd
     finally:

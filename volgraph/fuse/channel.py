@@ -169,7 +169,7 @@ UNCHANGING = READING | RELEASING | {Request.FLUSH}
 REQUESTS_BEFORE_YIELD = 64
 SECONDS_BEFORE_YIELD = 0.0005
 """Limits on the number of requests handled, and on the time spent, before yielding to other tasks."""
-ENDED = object()
+ENDED = sentinel("ENDED")
 """Sentinel for a fop that completes in its first step."""
 WRITE, FLUSH, SETLKW, BODY_AT = Request.WRITE, Request.FLUSH, Request.SETLKW, REQUEST.size
 """Bound once, because every request uses them and enum member lookup is slow."""

@@ -202,7 +202,7 @@ class StackMachine(RuleBasedStateMachine):
         self._replay_lines: list[str] = []
         """The calls that reproduce this run: the steps, and the subclass's `@initialize` rules."""
         self._initialize_rules_to_run = [_recorded(each) for each in self._initialize_rules_to_run]
-        for each in _invariants(self):
+        for each in self.invariants:
             if iscoroutinefunction(unwrap(each.function)):  # it would never be awaited, and so always hold
                 raise TypeError(f"the invariant {each.function.__name__} must not be async: use self.run(...) in it")
         self._outer_error = sys.exception()
@@ -585,11 +585,6 @@ def _recorded(initializer: Any) -> Any:
     return changed
 
 
-def _invariants(machine: StackMachine) -> Sequence[Any]:
-    found: Any = machine.invariants
-    return list(found() if callable(found) else found)  # a method in older versions of Hypothesis
-
-
 @contextmanager
 def _only_errors_logged() -> Iterator[None]:
     """Drop the warnings about injected faults. Those of a whole search would bury the report."""
@@ -782,7 +777,7 @@ def _run_program(machine: StackMachine, program: Program, data: st.DataObject) -
     ]
 
     def check_invariants() -> None:
-        for invariant in _invariants(machine):
+        for invariant in machine.invariants:
             applies = invariant.check_during_init or not pending
             if applies and all(holds(machine) for holds in invariant.preconditions):
                 invariant.function(machine)

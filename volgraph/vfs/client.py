@@ -34,7 +34,6 @@ from .front import Front
 log = get_logger()
 
 
-NO_XDATA: Xdata = {}
 ACTS_AS_NOBODY = "this client acts as nobody: set VOLGRAPH_UID and VOLGRAPH_GID, or pass uid= and gid= in Python"
 FOPS_BEFORE_YIELD = 64
 SECONDS_BEFORE_YIELD = 500e-6
@@ -164,7 +163,7 @@ class Caller:
         """Return a new random lock owner."""
         return self.graph.seams.random.getrandbits(64).to_bytes(8, "big")
 
-    def making(self, xdata: Xdata = NO_XDATA) -> Call:
+    def making(self, xdata: Xdata = frozendict()) -> Call:
         """Return a call with a new `gfid-req`, for one fop that creates an object."""
         return self.call.with_xdata({**fresh_gfid_xdata(self.graph.seams.new_gfid()), **xdata})
 

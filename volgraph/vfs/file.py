@@ -86,7 +86,7 @@ class Mode:
 
     def __str__(self) -> str:
         """Format the mode like the `mode` attribute of Python's files."""
-        kind = "x" if self.exclusive else "a" if self.append else "r" if self.readable else "w"
+        kind = "x" if self.exclusive else "a" if self.append else "w" if self.truncate else "r"
         return f"{kind}b+" if self.readable and self.writable else f"{kind}b"
 
 

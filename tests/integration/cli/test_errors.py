@@ -151,7 +151,6 @@ def test_common_typos_get_error_with_suggested_spelling(workdir: Path, capsys: p
         ("heal -- good.vol --info", "too many arguments: --info"),
         ("heal good.vol --wait -1", "argument --wait: '-1' is not a number of seconds: write 0 or more"),
         ("accept --join good.vol", "the following arguments are required: CHILD"),
-        ("cp -- -- good.vol:/", "-- is given twice: if you mean the file, write ./--"),
         ("--vers", "unknown option --vers: did you mean --version?"),
         ("-- ls good.vol", "unknown option --"),
         ("heal good.vol b c", "too many arguments: b c"),

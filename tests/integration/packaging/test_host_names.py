@@ -56,10 +56,10 @@ PORTABLE = {
     """,
     "os": """
         DirEntry O_APPEND O_CREAT O_EXCL O_RDONLY O_RDWR O_TRUNC O_WRONLY PathLike R_OK SEEK_CUR SEEK_END SEEK_SET W_OK
-        X_OK _exit access altsep chdir chmod close curdir devnull dup dup2 environ fdopen fspath fstat fsync ftruncate
-        getcwd getpid link listdir lseek lstat makedirs mkdir open path pathsep read readlink rename replace rmdir
-        scandir sep stat stat_result statvfs_result supports_dir_fd supports_fd supports_follow_symlinks symlink
-        truncate umask unlink urandom utime walk write
+        X_OK _exit access altsep chdir chmod close curdir devnull dup dup2 environ fdopen fchmod fspath fstat fsync
+        ftruncate getcwd getpid link listdir lseek lstat makedirs mkdir open path pathsep read readinto readlink rename
+        replace rmdir scandir sep set_blocking stat stat_result statvfs_result supports_dir_fd supports_fd
+        supports_follow_symlinks symlink truncate umask unlink urandom utime walk write
     """,
     "select": "select",
     "signal": "SIGINT SIGTERM SIG_DFL SIG_IGN Signals getsignal raise_signal set_wakeup_fd signal valid_signals",
@@ -69,7 +69,7 @@ PORTABLE = {
     """,
     "time": "gmtime localtime monotonic perf_counter perf_counter_ns sleep strftime time time_ns",
 }
-"""The names in use that Python 3.11 has on Linux, macOS and Windows, with the same meaning."""
+"""The names in use that Python has on Linux, macOS and Windows, with the same meaning."""
 HOST_MODULES = {"fcntl", "grp", "msvcrt", "pwd", "resource", "syslog", "termios", "winreg"}
 PATH_SYNTAX = {f"os.path.{name}" for name in ("commonpath", "dirname", "join", "normpath", "relpath", "split")}
 

@@ -102,7 +102,7 @@ def test_owner_accepts_clients_on_any_event_loop(spec: str, library: str) -> Non
 def test_control_socket_is_removed_cleanly_despite_fd_reuse(
     spec: str, library: str, tmp_path: Path, caplog: Any
 ) -> None:
-    """From Python 3.13 on, event loops remove sockets themselves. The path that this one was bound to goes through a
+    """Event loops remove sockets themselves. The path that this one was bound to goes through a
     descriptor, whose number belongs to another file by then."""
 
     async def work() -> None:

@@ -104,7 +104,7 @@ def test_file_behaves_like_builtin_file_in_every_mode(
             file.writable(),
             file.seekable(),
             file.isatty(),
-            file.mode.replace("wb+", "rb+"),  # Python 3.15 distinguishes them
+            file.mode,
         ]  # type: ignore[attr-defined]
         results += [
             isinstance(file, kind) for kind in (io.RawIOBase, io.BufferedReader, io.BufferedWriter, io.BufferedRandom)

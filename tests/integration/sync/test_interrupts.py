@@ -21,7 +21,7 @@ pytestmark = [
     # An interrupt between `open` and `with` leaves the file open, as it does with Python's own files.
     pytest.mark.filterwarnings("ignore::ResourceWarning"),
     # After an interrupt at the start of the raw file's `close`, the finalizer of `io.BufferedWriter` fails to flush the
-    # buffer that it has already written and freed. Python 3.13 and later report that.
+    # buffer that it has already written and freed.
     pytest.mark.filterwarnings("ignore:(?s).*flush of closed file:pytest.PytestUnraisableExceptionWarning"),
 ]
 

@@ -213,7 +213,6 @@ def test_volume_that_is_not_lazy_fails_while_its_server_is_down():
         volgraph.connect_sync(Client("far", remote_host=f"127.0.0.1:{unused.getsockname()[1]}", remote_subvolume="x"))
 
 
-@pytest.mark.skipif(sys.version_info >= (3, 12), reason="may start no thread at exit")
 def test_lazy_volume_can_connect_in_an_exit_handler(spec):
     code = "import atexit, volgraph; atexit.register(volgraph.connect_sync('m.vol', lazy=True).write_text, '/f', 'x')"
     subprocess.run([sys.executable, "-c", code], cwd=spec.parent, check=True, timeout=HANG_SECONDS)

@@ -223,7 +223,7 @@ class Directory:
         if name == "write_bytes":
             with open(placed[0], "wb", buffering=0) as file:
                 return file.write(placed[1])
-        if name == "link":  # as link(2), which Python uses by default only before 3.14
+        if name == "link":  # as link(2); by default, Python follows a symlink
             return os.link(*placed, follow_symlinks=False)
         result = getattr(os, name)(*placed)
         return os.fsdecode(result) if name == "readlink" else result

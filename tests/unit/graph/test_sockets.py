@@ -467,7 +467,6 @@ async def test_tcp_self_connection_is_refused_and_frees_port(
 
     with socket.socket() as server:
         server.bind(address)
-    own.detach()  # uvloop 0.19 closes the descriptor without telling this object
     assert receiver.lost_with == []
 
 

@@ -7,6 +7,7 @@ would delete those files from its own copy.
 
 import errno
 from collections.abc import Collection, Mapping, Sequence
+from itertools import batched
 
 from volgraph.graph import Call, Entries, Entry, Fd, Gfid, Loc, ReplyFuture, Translator, fail
 from volgraph.graph.features import LISTING_BYTES
@@ -264,8 +265,7 @@ class Listing:
 
     async def _refresh_attrs(self, call: Call, fd: Fd, entries: list[Entry]) -> None:
         """Fetch current attributes for these entries. Those received for an earlier page may be stale."""
-        for first in range(0, len(entries), CONCURRENT_LOOKUPS):
-            some = entries[first : first + CONCURRENT_LOOKUPS]
+        for some in batched(entries, CONCURRENT_LOOKUPS):
             asked = [self.children.tasks.start(self._found(call, fd, entry.name, entry.gfid)) for entry in some]
             for entry, answer in zip(some, asked, strict=True):
                 now = await answer

@@ -6,6 +6,7 @@ record says which.
 
 import errno
 from collections.abc import Awaitable, Mapping, Sequence
+from itertools import batched
 from stat import S_IFDIR
 from typing import Any
 
@@ -75,10 +76,8 @@ async def readdirp(members: Members, call: Call, fd: Fd, size: int, offset: int)
     directory.locations_known = not recorded and all(each.data_child is not None for each in left)
     if left and page.end and not offset:  # single-page directories only: the children list in another order
         left = _from_listings(left, await _held(asking, fd.gfid, _worth_listing(members, left)))
-    for start in range(0, len(left), CONCURRENT_LOOKUPS):
-        asked = [
-            (each.entry, _asked(members, asking, fd.gfid, each)) for each in left[start : start + CONCURRENT_LOOKUPS]
-        ]
+    for batch in batched(left, CONCURRENT_LOOKUPS):
+        asked = [(each.entry, _asked(members, asking, fd.gfid, each)) for each in batch]
         for entry, answers in asked:
             await _take(entry, answers)
     leases = {child: members.leases.known_since(child, since) for child in set(recorded.values())}

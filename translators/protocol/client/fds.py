@@ -2,8 +2,9 @@
 
 import errno
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from functools import partial
+from itertools import batched
 
 from attrs import define
 
@@ -136,7 +137,7 @@ class OpenFds:
     async def reopen(self, calls: Calls) -> None:
         """Reopen all fds by gfid on a new connection. An fd that cannot be reopened is lost and fails on next use."""
         waiting = [slot for slot in self._fds.values() if slot.gfid.strip(b"\0") and not slot.lost]
-        for batch in _batches(waiting):
+        for batch in batched(waiting, REOPEN_BATCH):
             for slot, answer in [(slot, _open_again(calls, slot)) for slot in batch]:
                 try:
                     _, number = await answer
@@ -156,11 +157,6 @@ def _if_successful(answer: Pending, then: Callable[[], None]) -> None:
     except OSError:
         return
     then()
-
-
-def _batches(slots: list[OpenFd]) -> Iterator[list[OpenFd]]:
-    for first in range(0, len(slots), REOPEN_BATCH):
-        yield slots[first : first + REOPEN_BATCH]
 
 
 def _open_again(calls: Calls, slot: OpenFd) -> Pending:

@@ -75,7 +75,6 @@ def _run(args: Namespace) -> int:
     host.require_linux("the demo", "try volgraph rehearse SPEC, which simulates failures")
     if args.gluster:
         return demo_gluster()
-    status: int
     if args.tree:
         status = run(demo_tree, args.files or TREE_FILES_MAX)
     elif args.offsite:

@@ -264,7 +264,7 @@ class Watch(WatchedDirectory):
             return
         with self._change("link", f"{self._display_name(obj)} as {self._path(at)}", at[0], dst, needs_space=True):
             real()
-            linked = self._at(dst, dst_dir_fd, follow_symlinks=False)  # newer Pythons follow a symlink at `src`
+            linked = self._at(dst, dst_dir_fd, follow_symlinks=False)  # `os.link` follows a symlink at `src`
             self.log.add({("name", *at): obj if linked is None else linked})
 
     def rename(self, src: Any, dst: Any, *, src_dir_fd: int | None = None, dst_dir_fd: int | None = None) -> None:

@@ -178,11 +178,10 @@ class SimLoop(SocketlessLoop):
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         """Abort the run on errors that asyncio would only log: callback errors and unretrieved future exceptions.
 
-        An unretrieved `OSError` or `CancelledError` is ignored. Before Python 3.12, cancelling an `asyncio.wait_for`
-        leaves the cancellation of its `asyncio.gather` unretrieved.
+        An unretrieved `OSError` is ignored.
         """
         error = context.get("exception") or RuntimeError(context["message"])
-        if "future" not in context or not isinstance(error, (OSError, asyncio.CancelledError)):
+        if "future" not in context or not isinstance(error, OSError):
             self._broken = self._broken or error
 
     def _run_once(self) -> None:

@@ -8,7 +8,6 @@ import math
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
-from types import MappingProxyType
 from typing import Any
 
 import attrs
@@ -639,7 +638,7 @@ def files_are_in_one_place(history: History) -> Iterator[str]:
 
 
 def view(
-    tree: Tree, images: Mapping[str, Image], excused: Mapping[str, frozenset[Gfid]] = MappingProxyType({})
+    tree: Tree, images: Mapping[str, Image], excused: Mapping[str, frozenset[Gfid]] = frozendict()
 ) -> tuple[Image, list[str]]:
     """Return the image of a node, and the differences between the replicas below it.
 

@@ -29,12 +29,12 @@ from types import (
 from typing import Any
 
 LEAF_TYPES = (
-    *(int, float, complex, str, bytes, bool, type(None), type(NotImplemented), type(Ellipsis), range),
+    *(int, float, complex, str, bytes, bool, type(None), type(NotImplemented), type(Ellipsis), range, sentinel),
     *(type, Enum, ModuleType, MappingProxyType, MethodWrapperType, MethodDescriptorType, WrapperDescriptorType),
 )
 """Types whose instances are treated as immutable and are not traversed."""
 FUNCTIONS = (FunctionType, MethodType, BuiltinFunctionType, partial)
-_UNSET = object()
+_UNSET = sentinel("_UNSET")
 
 
 class Rewind:
@@ -86,6 +86,8 @@ class Rewind:
             yield from _referents(found)
         elif isinstance(found, (tuple, frozenset)):
             yield from found
+        elif isinstance(found, frozendict):
+            yield from (*found, *found.values())
         elif isinstance(found, dict):
             yield from self._items(found)
         elif isinstance(found, (list, bytearray)):
@@ -145,5 +147,5 @@ def _fill(cell: CellType, content: object) -> None:
 
 def _copy_counter(count: Iterator[int]) -> Iterator[int]:
     """Return a new counter that continues from this one's current value."""
-    # Python 3.14 cannot copy a counter. Its repr, such as `count(7)` or `count(7, 2)`, is the only way to read it.
+    # A counter cannot be copied. Its repr, such as `count(7)` or `count(7, 2)`, is the only way to read it.
     return itertools.count(*map(int, repr(count).removeprefix("count(").removesuffix(")").split(",")))

@@ -2,6 +2,7 @@
 
 import errno
 from collections.abc import Collection, Sequence
+from itertools import batched
 
 import anyio
 from attrs import define, field
@@ -122,9 +123,9 @@ async def _possibly_unequal(afr: DefaultMirror, gfids: Sequence[Gfid]) -> list[G
         if len(versions) == len(children) and len(set(versions)) == 1 and have_same_access(*found):
             equal.add(gfid)
 
-    for start in range(0, len(gfids), CONCURRENT_LOOKUPS):
+    for batch in batched(gfids, CONCURRENT_LOOKUPS):
         async with anyio.create_task_group() as tasks:
-            for gfid in gfids[start : start + CONCURRENT_LOOKUPS]:
+            for gfid in batch:
                 tasks.start_soon(check, gfid)
     return [gfid for gfid in gfids if gfid not in equal]
 

@@ -6,6 +6,7 @@ that a full heal resyncs it. The operator removes a replica whose disk is dead o
 
 import errno
 from collections.abc import Collection, Mapping, Sequence
+from itertools import batched
 
 import anyio.lowlevel
 from attrs import define, field
@@ -166,10 +167,8 @@ class OlderDisk:
             for name, iatt in sorted(old.items())
             if name in now and iatt.gfid != now[name].gfid and self._is_earlier(iatt, now[name])
         ]
-        for start in range(0, len(replaced), BATCH_ENTRIES):
-            update = self.afr.replicas.keys.blame(
-                [self.child], [Kind.ENTRY], dict(replaced[start : start + BATCH_ENTRIES])
-            )
+        for batch in batched(replaced, BATCH_ENTRIES):
+            update = self.afr.replicas.keys.blame([self.child], [Kind.ENTRY], dict(batch))
             for witness in sorted(self.witnesses):
                 await update.store(self.locks.node(witness), self.afr.replicas.own_call(), Loc(directory))
 
@@ -189,8 +188,8 @@ class OlderDisk:
                 and await self.afr.clocks.is_still(witness, there[entry.name], entry.pre_image)
             ]
             blame = self.afr.replicas.keys.blame([witness], [Kind.ENTRY])
-            for start in range(0, len(missed), BATCH_ENTRIES):
-                update = blame | Update(entries=missed[start : start + BATCH_ENTRIES])
+            for batch in batched(missed, BATCH_ENTRIES):
+                update = blame | Update(entries=batch)
                 await update.store(node, self.afr.replicas.own_call(), Loc(directory))
 
     async def _files(self, child: int, directory: Gfid) -> dict[bytes, Iatt]:

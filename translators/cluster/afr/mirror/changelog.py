@@ -187,7 +187,6 @@ def is_ambiguous_name(replica: str) -> bool:
 type Journal = dict[bytes, dict[int, PreImage]]
 """Pre-images by name and replica. The name `CONTENTS` stands for the contents of a file."""
 CONTENTS = b""
-NO_PRE_IMAGES: Mapping[bytes, PreImage] = {}
 
 
 @frozen
@@ -357,7 +356,7 @@ class Keys:
         return replica_tag(self.pending[child])
 
     def blame(
-        self, sinks: Collection[int], kinds: Sequence[Kind], held: Mapping[bytes, PreImage] = NO_PRE_IMAGES
+        self, sinks: Collection[int], kinds: Sequence[Kind], held: Mapping[bytes, PreImage] = frozendict()
     ) -> Update:
         """Return the update that blames the `sinks` for one missed change of each kind.
 

@@ -7,6 +7,7 @@ lacks translator xattrs receives them.
 import errno
 import hashlib
 from collections.abc import Collection, Mapping, Sequence
+from itertools import batched
 from typing import Any
 
 from attrs import frozen
@@ -302,8 +303,8 @@ async def copy_journal_from_above(healing: HealContext, source: int, sink: int) 
     xattrs, _ = xattrs_to_share(keys, healing.xattrs[source], healing.xattrs[sink])
     if XATTROP in marked(xattrs):
         entries = await journal_from_above(healing.afr, healing.call, source, healing.gfid)
-        for start in range(0, len(entries), ENTRIES_PER_CALL):
-            await healing.store(Update({keys.dirty: ZEROS}, entries[start : start + ENTRIES_PER_CALL]), [sink])
+        for batch in batched(entries, ENTRIES_PER_CALL):
+            await healing.store(Update({keys.dirty: ZEROS}, batch), [sink])
 
 
 async def keep_keys_from_above(healing: HealContext, winner: int) -> None:

@@ -45,7 +45,6 @@ from volgraph.graph.xdata import BATCH_FSYNC_KEY, Rewrite
 from volgraph.translators.cluster.access import Access
 from volgraph.translators.cluster.afr.mirror.changelog import (
     CONTENTS,
-    NO_PRE_IMAGES,
     NONE,
     Changelog,
     Counters,
@@ -555,7 +554,7 @@ class HealContext:
         kind: Kind,
         witnesses: Collection[int],
         sinks: Iterable[int],
-        held: Mapping[bytes, PreImage] = NO_PRE_IMAGES,
+        held: Mapping[bytes, PreImage] = frozendict(),
     ) -> None:
         """Make the good copies blame the sinks, before the sinks are changed.
 

@@ -8,6 +8,7 @@
 
 import errno
 from collections.abc import Awaitable, Callable, Collection, Iterable
+from itertools import batched
 
 import attrs
 
@@ -464,8 +465,8 @@ async def _protect_entries(healing: HealContext, child: int, directory: Gfid, ot
     if files:
         entries = [attrs.evolve(each, pre_image=NOTHING) if each.pre_image.gfid in files else each for each in entries]
         await forget(afr, call, directory, [other], [child])
-        for start in range(0, len(entries), LONG):
-            update = healing.keys.blame([other], ()) | Update(entries=entries[start : start + LONG])
+        for batch in batched(entries, LONG):
+            update = healing.keys.blame([other], ()) | Update(entries=batch)
             await healing.store(update, [child], directory)
     return bool(gone)
 

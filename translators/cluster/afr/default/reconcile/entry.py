@@ -84,16 +84,13 @@ class Loser:
     rule: Rule
 
 
-NO_LOSERS: Mapping[int, Loser] = {}
-
-
 @define
 class Keep:
     """The name belongs to the object `iatt`, which the `holders` have there."""
 
     iatt: Iatt
     holders: frozenset[int]
-    losers: Mapping[int, Loser] = NO_LOSERS
+    losers: Mapping[int, Loser] = frozendict()
     by_policy: bool = False
     """True if the policy has resolved a split-brain."""
 
@@ -102,7 +99,7 @@ class Keep:
 class Absent:
     """The name should not exist."""
 
-    losers: Mapping[int, Loser] = NO_LOSERS
+    losers: Mapping[int, Loser] = frozendict()
 
 
 @define

@@ -16,7 +16,7 @@ import math
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import contextmanager
 from functools import partial
-from itertools import permutations
+from itertools import batched, permutations
 from typing import Any, NamedTuple
 
 from volgraph.graph import (
@@ -356,8 +356,8 @@ class ApplicationLocks:
         try:
             while behind := self._fds_to_recover():
                 self._wakeup, self._was_refused = ReplyFuture(), False
-                for first in range(0, len(behind), RECOVERY_BATCH):
-                    for done in [self._start_reopen(fd) for fd in behind[first : first + RECOVERY_BATCH]]:
+                for batch in batched(behind, RECOVERY_BATCH):
+                    for done in [self._start_reopen(fd) for fd in batch]:
                         await done
                 if self._fds_to_recover():
                     self._on_recovery()
