@@ -25,6 +25,7 @@ from tests.support.gluster.mounts import (
     stack_mounted,
 )
 from tests.support.waiting import wait_until
+from volgraph.graph.runtime import syscalls
 from volgraph.translators.storage import permissions
 
 YEAR_1950 = -631152000
@@ -295,7 +296,7 @@ def copy_file_range(where: Path) -> object:
     data = os.urandom(300_000)
     (where / "f").write_bytes(data)
     source, target = os.open(where / "f", os.O_RDONLY), os.open(where / "g", os.O_WRONLY | os.O_CREAT)
-    count = os.copy_file_range(source, target, len(data), 100, 0)
+    count = syscalls.copy_file_range(source, target, len(data), 100, 0)
     os.close(source)
     os.close(target)
     return count, (where / "g").read_bytes() == data[100:]

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.gluster.mounts import TIMEOUT_SECONDS, Mounted, errno_of, open_to_all, stack_cases, stack_mounted
+from volgraph.graph.runtime import syscalls
 
 MIB = 1 << 20
 USER, OTHER = 65534, 65533
@@ -79,7 +80,7 @@ def tar(path: Path, outside: Path) -> bytes:
 
 def copy_file_range(path: Path, outside: Path) -> bytes:
     with path.open("rb") as source, path.with_suffix(".copy").open("w+b") as target:
-        while os.copy_file_range(source.fileno(), target.fileno(), len(SPARSE)):
+        while syscalls.copy_file_range(source.fileno(), target.fileno(), len(SPARSE)):
             pass
         return os.pread(target.fileno(), len(SPARSE), 0)
 
@@ -116,7 +117,7 @@ CHANGES: dict[str, tuple[Callable[[int], object], bytes]] = {
     "punch": (fallocate(3), b"p\0\0ce"),
     "zero": (fallocate(16), b"p\0\0ce"),
     "zero-keeping-size": (fallocate(17), b"p\0\0ce"),
-    "copy-onto": (lambda fd: os.copy_file_range(fd, fd, 2, 0, MIB + 1), b"p\0\0ce"),
+    "copy-onto": (lambda fd: syscalls.copy_file_range(fd, fd, 2, 0, MIB + 1), b"p\0\0ce"),
     "write": (lambda fd: os.pwrite(fd, b"ea", MIB + 1), b"peace"),
     "shrink": (lambda fd: os.ftruncate(fd, MIB + 3), b"pie"),
     "extend": (lambda fd: os.ftruncate(fd, 3 * MIB), b"piece"),

@@ -1,7 +1,6 @@
 """Real applications run correctly on a mounted mirror while one replica flaps, and the replicas converge."""
 
 import filecmp
-import importlib.util
 import os
 import subprocess
 import sys
@@ -164,13 +163,20 @@ PYTHON_TESTS = soak_except(
 )
 
 
+@pytest.fixture(scope="module")
+def suite_python() -> str:
+    """An interpreter that has Python's test suite. Many builds omit it, and any version will do as a workload."""
+    for program in filter(os.path.exists, (sys.executable, "/usr/bin/python3")):
+        if subprocess.run([program, "-c", "import test.test_shutil"], capture_output=True).returncode == 0:
+            return program
+    pytest.skip("NOT RUN: the test suite of Python (on Debian 12: apt install libpython3.11-testsuite)")
+
+
 @pytest.mark.parametrize(("stack", "module"), PYTHON_TESTS)
-def test_cpython_test_modules_pass_on_mount(mount: Mounted, module: str) -> None:
-    if importlib.util.find_spec("test.test_shutil") is None:
-        pytest.skip(f"NOT RUN: the tests of Python (apt install libpython3.{sys.version_info.minor}-testsuite)")
+def test_cpython_test_modules_pass_on_mount(suite_python: str, mount: Mounted, module: str) -> None:
     where = mount.path / module
     where.mkdir()
-    command = [sys.executable, "-u", "-m", "test", "-v", module]
+    command = [suite_python, "-u", "-m", "test", "-v", module]
     environment = {**os.environ, "TMPDIR": str(where)}
     output, log = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "errors": "replace"}, ""
     with flapping_replica(mount), subprocess.Popen(command, cwd=where, env=environment, **output) as tests:

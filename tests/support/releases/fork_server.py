@@ -10,6 +10,7 @@ Requests and replies are JSON lines on stdin and stdout:
 
 import atexit
 import contextlib
+import errno
 import gc
 import io
 import json
@@ -21,11 +22,21 @@ from importlib import import_module
 import anyio
 
 import volgraph
-from volgraph.command import main
-from volgraph.graph import Types
+lazy from volgraph.command import main
+lazy from volgraph.graph import Types
 
 TYPES = ("storage/posix", "cluster/afr", "cluster/unify", "protocol/client", "protocol/server")
 OPTIONAL_MODULES = ("concurrent.futures.thread", "ctypes", "runpy", "uvloop", "volgraph.sharing.acquire")
+
+
+def provide_copy_file_range():
+    """The first release cannot be imported on a build of Python without this call. Imitate a kernel that lacks it."""
+
+    def not_implemented(*arguments):
+        raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
+
+    if volgraph.__version__ == "0.1.0" and not hasattr(os, "copy_file_range"):
+        os.copy_file_range = not_implemented
 
 
 def preload():
@@ -88,6 +99,7 @@ def run(code, arguments, stdout, stderr):
 
 
 if __name__ == "__main__":
+    provide_copy_file_range()
     preload()
     skip_disk_syncs()
     run(*serve())
