@@ -26,7 +26,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [check, test, oldest, docs]
+        target: [check, test, docs]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -34,26 +34,11 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
+      - uses: actions/setup-node@v6
+        with:
+          node-version: "26"
       - run: make ${{ matrix.target }}
-
-  matrix:
-    if: github.event.schedule != '17 1 * * *'
-    name: make matrix (${{ matrix.python }})
-    runs-on: ubuntu-24.04
-    timeout-minutes: 30
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
-    steps:
-      - uses: actions/checkout@v5
-        with:
-          persist-credentials: false
-      - uses: actions/setup-python@v6
-        with:
-          python-version: ${{ matrix.python }}
-      - run: make matrix PYTHONS=python${{ matrix.python }}
 
   # The tests that `make portable` runs under Wine. These runners have no Linux server, so the servers use memory bricks.
   portable:
@@ -73,17 +58,17 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.12"
+          python-version: "3.15"
       - run: python -m pip install -c pins.txt ".[bucket,cipher,cli,fast,fsspec,test,programs]"
       - run: python -m pytest -q -rfE -n auto --dist loadfile -m "not soak" tests/unit tests/portable
 
-  # In a Debian container, as root: the tests set trusted.* xattrs, start GlusterFS and mount file systems.
+  # In a Debian 12 container, as root: the tests set trusted.* xattrs, start GlusterFS and mount file systems.
   as-root:
     if: github.event.schedule != '17 1 * * *'
     name: make ${{ matrix.target }} as root
     runs-on: ubuntu-24.04
     container:
-      image: debian:12
+      image: python:3.15-bookworm
       options: --privileged --init
     timeout-minutes: 90
     strategy:
@@ -96,7 +81,7 @@ jobs:
           DEBIAN_FRONTEND: noninteractive
         run: |
           apt-get -qq update
-          apt-get -qq -y install git make python3-venv libpython3.11-testsuite fuse3 attr \
+          apt-get -qq -y install git make python3 libpython3.11-testsuite fuse3 attr \
             glusterfs-server glusterfs-client rsync btrfs-progs xfsprogs chromium rclone \
             iproute2 nfs-ganesha nfs-ganesha-vfs libnfs-utils samba smbclient
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
@@ -111,19 +96,18 @@ jobs:
     if: github.event.schedule == '17 1 * * *' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04
     container:
-      image: debian:12
+      image: python:3.15-bookworm
       options: --privileged --init
     timeout-minutes: 75
     steps:
-      - name: Install git
-        run: |
-          apt-get -qq update
-          apt-get -qq -y install git
-          git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/checkout@v5
         with:
           fetch-depth: 0
           persist-credentials: false
+      - uses: actions/setup-node@v6
+        with:
+          node-version: "26"
       - run: .ci/run nightly # installs the programs that the tests run
 
   weekly:
@@ -142,5 +126,8 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
+      - uses: actions/setup-node@v6
+        with:
+          node-version: "26"
       - run: make ${{ matrix.target }}

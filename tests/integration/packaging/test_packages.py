@@ -128,7 +128,6 @@ def test_every_dependency_is_pinned() -> None:
     [
         ("demo", {"cipher"}),
         ("test", EXTRAS - {"programs", "dev", "docs"}),
-        ("test-unit", EXTRAS - {"programs", "dev", "docs"}),
         *((target, EXTRAS - {"docs"}) for target in ("test-rest", "interop", "portable", "soak", "bench", "check")),
         ("docs", EXTRAS),
     ],
@@ -157,6 +156,31 @@ def test_make_demo_starts_to_install_only_on_linux(system: str, tmp_path: Path) 
     if system != "Linux":
         assert done.stderr.startswith("the demo requires Linux; run it in a Linux container")
         assert {(ROOT / page).exists() for page in re.findall(r"docs/\S+", done.stderr)} == {True}
+
+
+def test_make_names_a_next_step_without_python(tmp_path: Path) -> None:
+    command = ["make", "test", f"VENV={tmp_path}/venv", f"PYTHON={tmp_path}/absent"]
+    done = subprocess.run(command, cwd=ROOT, env={"PATH": os.environ["PATH"]}, capture_output=True, text=True)
+
+    assert done.returncode != 0
+    assert f"Python {PYPROJECT['project']['requires-python'].removeprefix('>=')} " in done.stderr
+    assert {(ROOT / page).exists() for page in re.findall(r"docs/\S+", done.stderr)} == {True}
+
+
+@pytest.mark.parametrize(("version", "replaced"), [((3, 14), True), ((3, 15), False)])
+def test_make_replaces_only_an_environment_with_an_older_python(version: tuple, replaced: bool, tmp_path: Path) -> None:
+    scripts = {
+        "venv/bin/python": f'exec {sys.executable} -c "import sys; sys.version_info = {version}; $2"',
+        "python": 'echo "$@"',
+    }
+    (tmp_path / "venv/bin").mkdir(parents=True)
+    for name, script in scripts.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / name).chmod(0o755)
+    command = ["make", "test", f"VENV={tmp_path}/venv", f"PYTHON={tmp_path}/python"]
+    done = subprocess.run(command, cwd=ROOT, env={"PATH": os.environ["PATH"]}, capture_output=True, text=True)
+
+    assert (f"-m venv --clear {tmp_path}/venv" in done.stdout) == replaced
 
 
 @pytest.mark.parametrize(
