@@ -21,7 +21,7 @@ class VolumePath(UPath):
         return args, protocol, usable(storage_options)
 
     def __str__(self) -> str:
-        if self._relative_base is not None or "spec" not in self.storage_options:
+        if not self.is_absolute() or "spec" not in self.storage_options:
             return super().__str__()
         return url_of(self.storage_options["spec"], self.path)
 
