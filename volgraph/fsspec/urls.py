@@ -153,16 +153,16 @@ def _top(value: Any) -> str:
         raise TypeError(f"top must be the name of a volume in the spec, such as 'mirror', not {value!r:.80}") from None
 
 
-_READERS: Mapping[str, Callable[[Any], object]] = {
-    "spec": lambda value: str(whole(value)),
-    "top": _top,
-    "params": texts_of,
-    "wait": seconds,
-    "auto_mkdir": lambda value: flag("auto_mkdir", value),
-    "asynchronous": lambda value: flag("asynchronous", value),
-    "uid": lambda value: host.parse_id("uid", value),
-    "gid": lambda value: host.parse_id("gid", value),
-}
+_READERS: frozendict[str, Callable[[Any], object]] = frozendict(
+    spec=lambda value: str(whole(value)),
+    top=_top,
+    params=texts_of,
+    wait=seconds,
+    auto_mkdir=lambda value: flag("auto_mkdir", value),
+    asynchronous=lambda value: flag("asynchronous", value),
+    uid=lambda value: host.parse_id("uid", value),
+    gid=lambda value: host.parse_id("gid", value),
+)
 OPTIONS = tuple(_READERS)
 """The option names, in the order of the constructor's parameters."""
 

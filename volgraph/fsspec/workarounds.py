@@ -8,7 +8,7 @@ import asyncio
 import signal
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from inspect import CO_COROUTINE
 from types import CodeType, FrameType, ModuleType
@@ -118,7 +118,7 @@ def read_by_dask_write() -> Iterator[tuple[object, list[str]]]:
                         yield getattr(fs, "fs", fs), paths  # the filesystem behind a cache
 
 
-def _arguments(function: Callable[..., Any]) -> dict[str, Any]:
+def _arguments(function: Callable[..., Any]) -> Mapping[str, Any]:
     """Return the local variables of a call to `function` just above this module on the stack, if any."""
     code: CodeType = function.__code__
     frame = sys._getframe(2)
