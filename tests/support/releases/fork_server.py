@@ -29,14 +29,15 @@ TYPES = ("storage/posix", "cluster/afr", "cluster/unify", "protocol/client", "pr
 OPTIONAL_MODULES = ("concurrent.futures.thread", "ctypes", "runpy", "uvloop", "volgraph.sharing.acquire")
 
 
-def provide_copy_file_range():
-    """The first release cannot be imported on a build of Python without this call. Imitate a kernel that lacks it."""
+def provide_missing_os_names():
+    """The first release needs two names that some builds of Python lack. Imitate a kernel without those features."""
 
     def not_implemented(*arguments):
         raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
 
-    if volgraph.__version__ == "0.1.0" and not hasattr(os, "copy_file_range"):
-        os.copy_file_range = not_implemented
+    if volgraph.__version__ == "0.1.0":
+        vars(os).setdefault("copy_file_range", not_implemented)
+        vars(os).setdefault("RWF_NOWAIT", 0)
 
 
 def preload():
@@ -99,7 +100,7 @@ def run(code, arguments, stdout, stderr):
 
 
 if __name__ == "__main__":
-    provide_copy_file_range()
+    provide_missing_os_names()
     preload()
     skip_disk_syncs()
     run(*serve())
