@@ -35,6 +35,7 @@ def main():
 sys.argv[:] = argv
 sys.path[:0] = path
 sys.dont_write_bytecode, sys.pycache_prefix = False, cache
+import python315
 main()
 `;
 

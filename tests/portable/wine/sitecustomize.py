@@ -3,5 +3,7 @@
 import _winapi
 import sys
 
+import python315  # noqa: F401
+
 sys.modules["_wmi"] = None
 del _winapi.CopyFile2
