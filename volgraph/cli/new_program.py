@@ -2,7 +2,7 @@
 
 PYPROJECT = """\
 [build-system]
-requires = ["setuptools>=61"]
+requires = ["setuptools>=84"]
 build-backend = "setuptools.build_meta"
 
 [project]
@@ -10,10 +10,10 @@ name = "{name}"
 version = "0.1"
 description = "Notes in a file that survive a power loss"
 readme = "README.md"
-requires-python = ">=3.11"
+requires-python = ">=3.15"
 
 [project.optional-dependencies]
-test = ["pytest>=8", "volgraph"]
+test = ["pytest>=9", "volgraph"]
 
 [tool.setuptools]
 py-modules = ["{module}"]
