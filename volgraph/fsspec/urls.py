@@ -22,6 +22,8 @@ PROTOCOL = "volgraph"
 
 def path_text(path: Any) -> Any:
     """Like fsspec's `stringify_path`, for a volume path: a `Path` is joined with slashes on Windows too."""
+    if getattr(path, "protocol", None) in (PROTOCOL, SCHEME.removesuffix("://")):
+        return str(path)  # a `UPath`; fsspec would take its `path`, and forget the volume
     return host.fspath(path) if isinstance(path, PurePath) else stringify_path(path)
 
 

@@ -16,6 +16,7 @@ import threading
 import zipfile
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -199,6 +200,19 @@ def test_url_of_another_volume_raises_exdev(two_directories: list[Path]) -> None
 
     os.symlink(two_directories[0], "same")
     assert (fs.cat("volgraph://same/mirror.vol:/f"), other.cat(url)) == (b"here", b"there")
+
+
+def test_upath_of_another_volume_raises_exdev(two_directories: list[Path]) -> None:
+    here, there = (UPath(f"volgraph://{directory}/mirror.vol:/f") for directory in two_directories)
+    here.write_bytes(b"here")
+    there.write_bytes(b"there")
+    fs = here.fs
+    fs.pipe("/g", b"g")
+    for use in (fs.rm, fs.rm_file, fs.cat, partial(fs.cp, "/g"), partial(fs.mv, "/g"), partial(fs.open, mode="wb")):
+        with pytest.raises(OSError, match="URL of another volume"):
+            use(there)
+
+    assert (fs.cat(here), there.read_bytes()) == (b"here", b"there")
 
 
 @pytest.mark.parametrize("chain", ["", "simplecache::", "dir::"])
@@ -679,14 +693,11 @@ def test_copies_sharing_a_path_run_in_order(fs: VolumeFileSystem, tmp_path: Path
     assert [fs.cat("/one"), (tmp_path / "one").read_bytes(), fs.cat("/put")] == [b"short"] * 3
 
 
-def test_binary_writer_has_no_name_attribute_for_pandas_to_reopen(fs: VolumeFileSystem) -> None:
+def test_name_of_a_writer_is_its_final_path(fs: VolumeFileSystem) -> None:
     with fs.transaction, fs.open("/held", "wb") as held:
-        assert not hasattr(held, "name")
+        assert held.name == "/held"
     with fs.open("/a", "wb") as plain, fs.volume.open("/b", "wb", buffering=-1) as own:
-        assert not hasattr(plain, "name")
-        assert not hasattr(own, "name")
-        assert own.raw.name == "/b"
-        assert "Writer" in repr(own)
+        assert (plain.name, own.name) == ("/a", "/b")
     with fs.volume.open("/c", "wt") as text:
         assert text.name == "/c"
 
