@@ -695,3 +695,12 @@ def test_patched_functions_are_restored_despite_interrupt_during_cleanup(monkeyp
         check_crash_safety(save, no_check)
 
     assert patched_state() == before
+
+
+def test_hard_link_through_symlink_is_recorded():
+    def work(directory):
+        (directory / "file").touch()
+        os.symlink("file", directory / "symlink")
+        os.link(directory / "symlink", directory / "link")
+
+    assert "3 calls" in str(check_crash_safety(work, lambda *_: None))
