@@ -143,6 +143,10 @@ class NodeProfile:
         return sum(self[fop].bytes for fop in WRITES)
 
 
+def _read_only(nodes: Mapping[str, NodeProfile]) -> Mapping[str, NodeProfile]:
+    return frozendict(nodes)
+
+
 @frozen
 class Snapshot:
     """The immutable counts of a period. `snapshot[name]` is a `NodeProfile`, and `str(snapshot)` is the tree.
@@ -154,7 +158,7 @@ class Snapshot:
     """The length of the period."""
     top: str
     """The name of the top node."""
-    nodes: Mapping[str, NodeProfile] = field(converter=frozendict)
+    nodes: Mapping[str, NodeProfile] = field(converter=_read_only)
     """The nodes by name, from the top down. A name that repeats gets a suffix such as `#2`."""
 
     def __getitem__(self, name: str) -> NodeProfile:

@@ -31,7 +31,7 @@ from volgraph.graph.linking.render import options_set
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.runtime import log_queue
 from volgraph.graph.runtime.futures import running_loop
-lazy from volgraph.volspec import Dialect, Params
+from volgraph.volspec import Dialect, Params
 
 from .errors import CLOSED
 from .forking import PerProcess

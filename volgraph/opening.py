@@ -22,6 +22,7 @@ from volgraph.volspec.reading import SCHEME as SCHEME
 lazy from volgraph.translators.protocol import add_watch, fetch_spec, found_no_server, refuse_local_types
 
 from .errors import CLOSED, StrPath, at_path
+from .imports import resolve_imports_at_risk
 from .text import spec_words
 from .vfs.bricks import bricks_of
 from .vfs.portal import loop_options as loop_options
@@ -290,6 +291,8 @@ async def entered(graph: Graph, wait: float, brief: bool = False) -> AsyncIterat
             graph = await enter_or_attach(stack, graph, wait, brief)
         else:
             await stack.enter_async_context(graph)
+        if not brief:  # a command does this once it has run for a while
+            resolve_imports_at_risk()
         await graph.heard_from_all(wait)
         yield graph
 

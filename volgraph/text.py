@@ -11,11 +11,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import TextIO
 
-from volgraph.graph import host
+from volgraph.graph import Graph, host
 from volgraph.graph.status.text import SpecWords as SpecWords
 from volgraph.graph.status.text import human as human
 from volgraph.graph.status.text import quoted as quoted
-lazy from volgraph.graph import Graph
 
 
 def text_defaults(mode: str, encoding: str | None, newline: str | None) -> tuple[str | None, str | None]:

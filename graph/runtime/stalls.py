@@ -7,10 +7,10 @@ may already have chosen to make it under a lock that is gone.
 
 import math
 
+from ..admin import Remote, find_all
 from ..graph import children_first
 from ..translator import Translator
 from .seams import boottime_here
-lazy from ..admin import Remote, find_all
 
 RECHECK_SECONDS = 0.1
 """How long a check stays valid. No lease is shorter than a second."""

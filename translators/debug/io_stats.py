@@ -8,6 +8,8 @@ from volgraph.graph import Translator, option
 from volgraph.graph.options import boolean
 lazy from volgraph.graph.profile import Profile
 
+type OptionalProfile = Profile | None  # an alias is not evaluated with the class, so the import stays lazy
+
 
 @attrs.define(eq=False)
 class IoStats(Translator):
@@ -26,7 +28,7 @@ class IoStats(Translator):
 
     count_fop_hits: bool = option(boolean, default=True, help="off: count nothing")
 
-    profile: Profile | None = attrs.field(init=False, default=None, repr=False)
+    profile: OptionalProfile = attrs.field(init=False, default=None, repr=False)
 
     ignored_options: ClassVar[frozenset[str]] = frozenset(("*",))
 

@@ -7,12 +7,12 @@ only for warnings: OpenSSL decides what is accepted.
 import binascii
 import os
 import re
+import ssl
 from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime
 from functools import partial
+from ssl import SSLContext
 from typing import NamedTuple
-lazy import ssl
-lazy from ssl import SSLContext
 
 from volgraph.graph import SecretFile
 from volgraph.graph.logs import get_logger, log_ignored

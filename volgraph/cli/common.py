@@ -56,6 +56,7 @@ from volgraph.volspec.source import FILE_SIZE_MAX
 lazy from volgraph.translators.cluster.afr import HealReport
 
 from ..errors import detail_of, origin_notes
+from ..imports import resolve_imports_at_risk
 from ..opening import YAML, fetch_with_retry, fetched, graph_of, volume_on
 from ..text import quoted
 from ..vfs.bricks import bricks_of
@@ -99,6 +100,7 @@ async def _until_signal[R](work: Callable[..., Awaitable[R]], *args: object) -> 
 
     loop = asyncio.get_running_loop()
     loop.call_later(startup.SHORT_SECONDS, startup.resume)
+    loop.call_later(startup.SHORT_SECONDS, resolve_imports_at_risk)
     # Keep SIGHUP ignored under nohup.
     numbers = [each for each in host.signals("TERM", "HUP", "BREAK") if signal.getsignal(each) is signal.SIG_DFL]
     with _handling(numbers, end), scope:

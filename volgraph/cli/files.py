@@ -17,7 +17,7 @@ from volgraph.graph.status.text import with_remedies
 from ..text import SpecWords
 from ..vfs.dirs import DirEntry, stat_result
 from ..vfs.file import IO_BYTES_MAX
-from ..volume import Volume
+from ..volume import Volume, refuse_link_onto_its_file
 from .common import (
     NOT_MADE_ABOVE,
     UsageError,
@@ -40,7 +40,6 @@ from .common import (
     volumes,
     warn_if_new,
 )
-lazy from ..volume import refuse_link_onto_its_file
 
 type Work = Callable[[argparse.Namespace, Volume, VolumePath], Awaitable[None]]
 

@@ -12,7 +12,16 @@ from typing import Any
 import anyio
 
 from ..fuse import CACHE_SECONDS, require_fuse
-from .common import add_command, add_spec_options, require_spec_first, seconds, spec_options_of
+from .common import (
+    add_command,
+    add_spec_options,
+    linked,
+    one_volume,
+    require_spec_first,
+    seconds,
+    spec_options_of,
+    warn_if_new,
+)
 from .keep import add_http_option, http_address
 from .parser import close_to
 from .reload import run_service
@@ -23,7 +32,6 @@ lazy from ..fuse.mount import in_background, mounted
 lazy from ..fuse.mountpoint import usable
 lazy from ..opening import SCHEME, made_reloadable, volume_on
 lazy from ..text import SpecWords
-lazy from .common import linked, one_volume, warn_if_new
 
 # --- -o: options in the syntax of mount(8), such as ro,cache=5 --------------------------------------------------------
 # Options accumulate over repeated `-o`, and the later of two opposites wins. An unknown option is refused, because a

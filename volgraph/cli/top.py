@@ -23,9 +23,9 @@ from volgraph.volspec.errors import printable
 from volgraph.volspec.reading import SCHEME, not_found
 lazy from volgraph.graph.profile import slow_replicas
 
+from ..daemon.traffic import Traffic
 from .common import UsageError, add_command, complain, describe, run, seconds, strokes
 lazy from ..daemon.reloads import QUERY_SECONDS, Runner, runners_of
-lazy from ..daemon.traffic import Traffic
 lazy from ..fuse.mountpoint import is_mount
 
 ABOUT = (

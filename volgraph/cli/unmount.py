@@ -11,9 +11,8 @@ from volgraph.graph.status import Remedy
 from volgraph.graph.status.text import with_remedies
 lazy from volgraph.graph.runtime.processes import is_stopped
 
-from ..fuse import require_fuse
+from ..fuse import mountpoint, require_fuse
 from .common import add_command, report
-lazy from ..fuse import mountpoint
 lazy from ..fuse.mountpoint import TYPE, MountPoint, bind_mounts, mounted_at, mounts_inside, real_path, users_of
 lazy from ..fuse.status import is_dead, liveness_sockets
 lazy from ..fuse.status import servers as still_serving

@@ -21,14 +21,13 @@ from typing import NamedTuple, Protocol
 import anyio
 from attrs import define, field
 
-from volgraph.graph import Buffer, Call, Gfid, Loc, NewAttributes, State, host
+from volgraph.graph import Buffer, Call, Gfid, Loc, NewAttributes, Space, State, host
 from volgraph.graph.features import INLINE_BYTES_MAX, InlineFile, features_of
 from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
 from volgraph.graph.runtime.local_names import LocalNames, require_storable
 from volgraph.graph.transparency import look_through
 from volgraph.graph.xdata import HOLDER_KEY
 from volgraph.translators.storage.base import FILE_SYSTEM_XATTRS, HOST_XATTRS
-lazy from volgraph.graph import Space
 lazy from volgraph.graph.status.tree import NodeStatus
 lazy from volgraph.translators.storage.changelog import is_arbiter_marker
 

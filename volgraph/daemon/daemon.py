@@ -150,12 +150,15 @@ class Plan:
     """The host and port of the status page."""
 
 
+type OptionalPage = HealthPage | None  # an alias is not evaluated with the class, so the import stays lazy
+
+
 @frozen
 class Monitor:
     """The status page of a running daemon. The fields are empty if the plan has none."""
 
     url: str = ""
-    page: HealthPage | None = None
+    page: OptionalPage = None
 
     def profiling(self, graph: Graph) -> AbstractContextManager[None]:
         """Return a context in which a running graph is profiled, if there is a page to show that."""

@@ -32,6 +32,7 @@ from functools import partial
 
 import anyio
 import attrs
+from anyio import run_process  # anyio would import its module at the first event, which may be the loss of a disk
 from attrs import define, field, frozen
 
 from volgraph.graph import Gfid, Graph, ReplyFuture, Translator
@@ -268,7 +269,7 @@ class EventHook(logging.Handler):
     async def _run_for(self, facts: dict[str, str]) -> None:
         try:
             with anyio.fail_after(COMMAND_SECONDS):
-                done = await anyio.run_process(
+                done = await run_process(
                     self._command, env={**os.environ, **facts}, stdout=None, stderr=None, check=False
                 )
             failure = f"exited with status {done.returncode}" if done.returncode else ""

@@ -21,10 +21,10 @@ from ..text import spec_words
 from ..vfs.bricks import bricks_of, overlaps
 from .control_socket import prepare_sharing, start_listener
 from .plugins import warn_of_uncompared
-from .successor import Successor
 lazy from .client import FailoverClient
 lazy from .fingerprint import described, difference
 lazy from .rpc import NOT_LISTENING, ask
+lazy from .successor import Successor
 
 log = get_logger()
 

@@ -28,6 +28,8 @@ lazy from .server import ControlServer, ControlSession
 
 log = get_logger()
 
+type Sessions = list[ControlSession]  # an alias is not evaluated with the class, so the import stays lazy
+
 HEAL_SECONDS = 5.0
 """How long clients wait for crash recovery after an owner was killed. Longer heals continue while they are served."""
 
@@ -39,7 +41,7 @@ class ControlSocket:
     path: str
     listener: Listener
     inode: int
-    sessions: list[ControlSession]
+    sessions: Sessions
     """The sessions that connected through this socket."""
     brick: LocalDisk | None = None
     """The brick, if its disk holds the file or may do so."""
@@ -150,7 +152,7 @@ class ControlSockets:
         path = fallback_socket_path(directory, os.geteuid())
         with suppress(FileNotFoundError):
             os.unlink(path)
-        sessions: list[ControlSession] = []
+        sessions: Sessions = []
         with anyio.CancelScope(shield=True):
             listener = await self._graph.seams.network.listen(path, 0, partial(self._on_connect, sessions))
         return ControlSocket(path, listener, _inode(path), sessions)
@@ -158,7 +160,7 @@ class ControlSockets:
     async def _beside(self, brick: LocalDisk) -> ControlSocket:
         """Listen inside the brick. We hold its lock, so a socket left by an earlier owner can be removed."""
         path, inode = os.path.join(brick.directory, STATE_DIRECTORY, SOCKET_NAME), 0
-        sessions: list[ControlSession] = []
+        sessions: Sessions = []
         network, accept = self._graph.seams.network, partial(self._on_connect, sessions)
 
         def remove_old() -> None:
@@ -186,7 +188,7 @@ class ControlSockets:
             inode = _hand_to_owner(path)
         return ControlSocket(path, listener, inode, sessions, brick)
 
-    def _on_connect(self, sessions: list[ControlSession], connection: Connection) -> Receiver:
+    def _on_connect(self, sessions: Sessions, connection: Connection) -> Receiver:
         if self._server is None:
             self._server = ControlServer.above(self._graph)
         session = self._server.accept_client(connection)

@@ -52,6 +52,7 @@ def test_option_has_the_same_meaning_at_every_position(name):
         ("cp x -- -r to", ["x", "-r"], False),
         ("cp x -r -- -y to", ["x", "-y"], True),
         ("cp x -r y -- -z to", ["x", "y", "-z"], True),
+        ("cp -- -- x to", ["--", "x"], False),
         ("cp x -r y to --", ["x", "y"], True),
         ("cp - -r -1 -.5 to", ["-", "-1", "-.5"], True),
     ],

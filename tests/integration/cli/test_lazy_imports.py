@@ -11,7 +11,9 @@ from tests.support.mirrors import mirror_volfile
 
 LS = """
 import sys
+from volgraph.cli import startup
 from volgraph.command import main
+startup.SHORT_SECONDS = 1000  # also on a busy machine, this is a short command
 status = main(["ls", "m.vol:/"])
 print(status, *sorted(sys.modules))
 """
@@ -27,6 +29,7 @@ NOT_NEEDED = [
         "volgraph.graph.status.tree",
         "volgraph.graph.status.probe",
     ),
+    *("volgraph.translators.cluster.afr.strict", "volgraph.translators.cluster.afr.default.reconcile.entry"),
     *("difflib", "json", "uuid", "tempfile"),
 ]
 

@@ -560,8 +560,8 @@ def test_status_without_spec_lists_mounted_volumes(run: Runner, monkeypatch: pyt
     def mount(directory: str) -> None:
         points.append(MountPoint("0:2", directory, TYPE, "/m.vol"))
 
-    monkeypatch.setattr("volgraph.fuse.mountpoint.mount_points", lambda: points)
-    monkeypatch.setattr("volgraph.fuse.status.ask", ask)
+    monkeypatch.setattr("volgraph.cli.status.mount_points", lambda: points)
+    monkeypatch.setattr("volgraph.cli.status.ask", ask)
     assert run("status", "--format", "json")[:2] == (0, "[]\n")
     mount("/good")
     mount("/other")

@@ -3,10 +3,12 @@
 import attrs
 import pytest
 
+import volgraph
 from volgraph import SpecError, Translator, link, option, parse
 from volgraph.cli.common import type_name
 from volgraph.graph import ReadyReply, ReplyFuture
 from volgraph.graph.options import integer, text
+from volgraph.sharing.plugins import extra_arguments
 from volgraph.translators import Memory
 
 SPEC = "volume a\n  type storage/memory\nend-volume\nvolume b\n  type my/own\n  subvolumes a\nend-volume\n"
@@ -69,3 +71,21 @@ def test_child_outside_list_is_rejected_with_hint():
 def test_using_unawaited_reply_suggests_await(reply):
     with pytest.raises(AttributeError, match="no 'with_data' before the reply is awaited: write `await`"):
         reply.with_data(b"")
+
+
+def test_plugin_may_annotate_with_names_that_only_type_checkers_import():
+    class Mine(Translator):
+        def __init__(self, name: str, children: Unimported, limit: Unimported = 1):  # noqa: F821
+            super().__init__(name, children)
+
+        def notify(self, event: Unimported) -> Unimported:  # noqa: F821
+            super().notify(event)
+
+        async def lookup(self, call: Unimported, loc: Unimported) -> Unimported:  # noqa: F821
+            return await self.child.lookup(call, loc)
+
+    node = Mine("mine", [Memory("a")], limit=2)
+    with volgraph.open_sync(node) as vol:
+        vol.write_bytes("/f", b"x")
+        assert vol.read_bytes("/f") == b"x"
+    assert extra_arguments(node) == ["limit"]

@@ -114,3 +114,12 @@ def test_rewind_rejects_coroutines() -> None:
     with pytest.raises(TypeError, match="cannot be restored from a snapshot"):
         Rewind({"work": work})
     work.close()
+
+
+def test_rewind_looks_into_frozendict_and_accepts_sentinel():
+    state = frozendict(seen=[], missing=sentinel("missing"))
+    rewind = Rewind(state)
+    state["seen"].append(1)
+    rewind.back()
+
+    assert state["seen"] == []

@@ -12,10 +12,10 @@ Neither protocol imports the other, and the mirror imports neither.
 from volgraph.graph.healing import HealItem, HealReport
 
 from .afr import Afr
-from .conversion import HEAL_FIRST, Converter, have_equal_roots, mirrors_of_bricks
 from .mirror.options import STRICT_REPLICAS_MIN, recommended_options
 from .mirror.scan import blamed_replicas
 from .mirror.superblock import mirror_labels
+lazy from .conversion import HEAL_FIRST, Converter, have_equal_roots, mirrors_of_bricks
 
 __all__ = [
     "HEAL_FIRST",

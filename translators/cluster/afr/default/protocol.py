@@ -10,18 +10,18 @@ from volgraph.graph.healing import Backlog, HealReport, HealRequest
 from ..mirror.assembly import Assembly
 from ..mirror.changelog import DEFAULT_DIRTY_KEY, Field
 from ..mirror.membership.clients import require_known_to_none
-from .admin import RequestedHeal, remaining_without, require_complete_replica
 from .fops import DefaultFops
-from .heal.conflicts import backlog_of, with_versions
 from .heal.daemon import HealDaemon
-from .heal.lost_files import LostEntry, copies_elsewhere, lost_behind_servers, prepare_discard, recover_lost_files
 from .heal.outdated import watch
 from .heal.repairs import CallerRepairs
 from .read.inode_read import settle_inode
-from .reconfigure import accept, clear_disk_blame, require_removable, take_out
 from .state import DefaultMirror, DefaultState, ListingCache
 from .tombstones import may_be_removed, require_existing
 from .txn.eager_lock import OpenTransactions
+lazy from .admin import RequestedHeal, remaining_without, require_complete_replica
+lazy from .heal.conflicts import backlog_of, with_versions
+lazy from .heal.lost_files import LostEntry, copies_elsewhere, lost_behind_servers, prepare_discard, recover_lost_files
+lazy from .reconfigure import accept, clear_disk_blame, require_removable, take_out
 
 
 class DefaultProtocol(DefaultState):

@@ -40,9 +40,8 @@ from .metadata import GFID_KEY, InodeMetadata, reset_if_emptied, trusted_allowed
 from .parking import REPLACED
 from .paths import READ_DIRECTORY, itself, where
 from .recovery import drop_handles_without_gfid
-from .sidecar import FILE_NAME as SIDECAR_FILE
-from .sidecar import SidecarMetadata
-lazy from . import sidecar
+lazy from .sidecar import FILE_NAME as SIDECAR_FILE
+lazy from .sidecar import SidecarMetadata
 
 # --- root using another user's brick ----------------------------------------------------------------------------------
 # Everything that root creates below `.glusterfs` is given to the brick's user. Otherwise the user could not access a
@@ -537,7 +536,7 @@ def _check_volume(disk: Disk, directory: str, root_fd: int, wanted: str) -> None
 def _store(disk: Disk, directory: str, mode: str, read_only: bool = False) -> InodeMetadata:
     if mode == "xattr":
         return InodeMetadata(disk)
-    return sidecar.SidecarMetadata(disk, f"{directory}/{RESERVED_IN_ROOT.decode()}/{sidecar.FILE_NAME}", read_only)
+    return SidecarMetadata(disk, f"{directory}/{RESERVED_IN_ROOT.decode()}/{SIDECAR_FILE}", read_only)
 
 
 # --- metadata mode ----------------------------------------------------------------------------------------------------

@@ -307,6 +307,8 @@ def _parsed(text: str) -> Parts:
 # A baseline is a file's stat signature when all replicas were last known to be equal. The table is a separate database,
 # and may be deleted at any time. Setting an xattr instead would change the ctime, which is part of the row.
 
+type Database = sqlite3.Connection  # an alias is not evaluated with the class, so the import stays lazy
+
 FILE_NAME = "volgraph.last-equal"
 
 TOGETHER = 1000
@@ -332,7 +334,7 @@ class DiskBaselineTable(BaselineTable):
     disk: Disk
     fd: int
     exists: Callable[[Gfid], bool]
-    _database: sqlite3.Connection | None = field(init=False, default=None)
+    _database: Database | None = field(init=False, default=None)
     _unusable: bool = field(init=False, default=False)
     _unwritten: int = field(init=False, default=0)
     """The number of rows in the open transaction."""

@@ -33,11 +33,11 @@ from volgraph.translators.cluster.afr.mirror.scan import UNDER_CHANGE, walk
 from ..state import DefaultMirror
 from .outdated import OutdatedMarkers
 from .pending import CopiesCache, is_conflict
-from .replica_count import apply_replica_counts, drop_unwanted_copies
 from .run import EditLimit, Run, RunRequest, configured_policy
 from .runner import HealRunner
-from .scrub import bytes_to_read
 from .sweep import Sweep
+lazy from .replica_count import apply_replica_counts, drop_unwanted_copies
+lazy from .scrub import bytes_to_read
 
 log = get_logger("afr")
 

@@ -27,15 +27,15 @@ from volgraph.translators.cluster.afr.mirror.scan import UNDER_CHANGE, GfidLocat
 from ..read.lookup import lookup
 from ..state import DefaultMirror
 from .context import HealContext, HealDeferred, MembershipChanged, SplitBrain
-from .data import keep_edits, rewrite_source
-from .entry import heal_one_entry, settle_in_doubt
-from .inode import heal_object
-from .renames import ancestors_on, forget_relocated
-from .replica_count import want_copies
 from .run import Run, RunRequest, configured_policy
 from .runner import HealRunner
-from .scheduler import HealQueue
-from .sources import detect_restored_counters, examine_contents, mark_verified
+lazy from .data import keep_edits, rewrite_source
+lazy from .entry import heal_one_entry, settle_in_doubt
+lazy from .inode import heal_object
+lazy from .renames import ancestors_on, forget_relocated
+lazy from .replica_count import want_copies
+lazy from .scheduler import HealQueue
+lazy from .sources import detect_restored_counters, examine_contents, mark_verified
 
 log = get_logger("afr")
 

@@ -22,7 +22,6 @@ from volgraph.translators.cluster.afr.mirror.report import replica_errors
 from volgraph.translators.cluster.afr.mirror.scan import drop_from_indices, path_of_directory
 
 from ..state import DefaultMirror
-from .batch import BATCH_SECONDS, heal_batch
 from .context import (
     NAMES_IN_MESSAGE,
     Damaged,
@@ -35,11 +34,12 @@ from .context import (
     name_in_report,
     nothing,
 )
-from .data import run_shielded
-from .inode import heal_object
-from .renames import has_move_counters
 from .run import Result, Run, reason_for
-from .scheduler import HealQueue
+lazy from .batch import BATCH_SECONDS, heal_batch
+lazy from .data import run_shielded
+lazy from .inode import heal_object
+lazy from .renames import has_move_counters
+lazy from .scheduler import HealQueue
 
 log = get_logger("afr")
 

@@ -26,13 +26,13 @@ from volgraph.translators.cluster.afr.mirror.report import replica_errors
 from volgraph.translators.cluster.afr.mirror.scan import MISSED
 
 from ..state import DefaultMirror
-from .inode import forget_moved_out_files
-from .renames import all_ancestors, choose_leaders, clear_move_counters, is_below
-from .resync import after_full_heal, before_full_heal
 from .run import ObjectResult, Result, Run, reason_for
 from .runner import HealRunner
-from .scheduler import HealPipeline, HealQueue
-from .scrub import GROUP_MAX, can_overlap_comparisons, compare_group
+lazy from .inode import forget_moved_out_files
+lazy from .renames import all_ancestors, choose_leaders, clear_move_counters, is_below
+lazy from .resync import after_full_heal, before_full_heal
+lazy from .scheduler import HealPipeline, HealQueue
+lazy from .scrub import GROUP_MAX, can_overlap_comparisons, compare_group
 
 log = get_logger("afr")
 

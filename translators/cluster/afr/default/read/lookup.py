@@ -60,13 +60,13 @@ from ..inspection import (
 )
 from ..journal import LACKING, blame_contents, blame_missing_entries, merged_journal, missed_nothing_at, pre_images_at
 from ..reconcile.databases import refuse_diverged_database
-from ..reconcile.entry import Directory, Rule, Selection, is_provisional, select_versions
-from ..reconcile.queries import OverBudget, Prober, read_entry, reader_view
 from ..rules import later_than_accusers
 from ..state import DefaultMirror
 from ..tombstones import note_found_by_name, reject_if_removed
 from .fast_path import fast_enoent, fast_lookup
 from .inode_read import good_copies, may_be_undone, quorum_attributes
+lazy from ..reconcile.entry import Directory, Rule, Selection, is_provisional, select_versions
+lazy from ..reconcile.queries import OverBudget, Prober, read_entry, reader_view
 
 log = get_logger("afr")
 

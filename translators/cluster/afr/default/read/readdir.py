@@ -40,11 +40,11 @@ from volgraph.translators.cluster.afr.mirror.resolve import alike
 
 from ..inspection import inspect, inspection_of
 from ..journal import blame_missing_entries, merged_journal
-from ..reconcile.entry import DirEntry
-from ..reconcile.queries import reader_view
 from ..state import DefaultMirror
 from .inode_read import good_copies
 from .lookup import lookup
+lazy from ..reconcile.entry import DirEntry
+lazy from ..reconcile.queries import reader_view
 
 log = get_logger("afr")
 

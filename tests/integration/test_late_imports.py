@@ -1,0 +1,78 @@
+"""An open volume imports nothing, because the directories of `sys.path` may be on a disk that has failed."""
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.mirrors import mirror_volfile, recommended_lines
+from tests.support.waiting import HANG_SECONDS
+from volgraph import imports
+
+# With -c, `sys.path` has the working directory, which may be on any mount.
+PROGRAM = """
+import errno, shutil, subprocess, sys, traceback
+import volgraph
+
+class DeadMount:
+    def find_spec(self, name, path=None, target=None):
+        print("imported", name)  # the importer may swallow the error
+        raise OSError(errno.ENOTCONN, "dead mount", name)
+
+with volgraph.open_sync("m.vol") as vol:
+    sys.meta_path.insert(0, DeadMount())
+    vol.mkdir("/d")
+    vol.put("/d/f", b"old")
+    with vol.watch("/d") as changes, vol.profile():
+        vol.write_bytes("/d/f", b"new")
+        changes.get(10)
+    subprocess.run([sys.executable, "-m", "volgraph", "status", "m.vol"], capture_output=True, check=True)
+    vol.copy_out("/d", "copy")
+    with open("b/d/f", "r+b") as replica:
+        replica.write(b"rot")
+    vol.heal(verify=True)
+    shutil.rmtree("b")
+    vol.status(), vol.probe(), vol.health(), vol.heal()
+    try:
+        vol.read_bytes("/missing")
+    except OSError:
+        traceback.format_exc()
+    print(vol.read_bytes("/d/f"))
+"""
+
+
+@pytest.mark.parametrize(("replicas", "options"), [("ab", []), ("abc", recommended_lines())], ids=["blame", "strict"])
+def test_open_mirror_imports_nothing_for_features_clients_and_faults(tmp_path, replicas, options):
+    bricks = [tmp_path / name for name in replicas]
+    for brick in bricks:
+        brick.mkdir()
+    (tmp_path / "m.vol").write_text(mirror_volfile(*bricks, options=options))
+
+    assert python(PROGRAM, tmp_path) == "b'new'\n"
+
+
+@pytest.mark.parametrize("is_on_root", [True, False])
+def test_code_on_root_file_system_resolves_only_replication(tmp_path, is_on_root):
+    program = f"""if True:
+        import sys, volgraph.imports
+        from volgraph.translators import Afr, Memory
+        volgraph.imports._is_on_root = lambda path: {is_on_root}
+        with volgraph.open_sync(Afr("m", [Memory("a"), Memory("b")])):
+            print("volgraph.translators.cluster.afr.default.heal.entry" in sys.modules, "volgraph.trash" in sys.modules)
+    """
+
+    assert python(program, tmp_path) == f"True {not is_on_root}\n"
+
+
+@pytest.mark.parametrize(
+    ("path", "expected"), [("/", True), ("/no/such.zip", True), ("/proc", False), ("/proc/no/such", False), ("", False)]
+)
+def test_path_is_on_root_if_its_nearest_existing_ancestor_is(path, expected):
+    assert imports._is_on_root(path) == expected
+
+
+def python(program, directory):
+    command = [sys.executable, "-c", program]
+    done = subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=HANG_SECONDS)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
