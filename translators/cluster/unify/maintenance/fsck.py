@@ -389,6 +389,9 @@ class ConsistencyCheck:
         is_new = await is_empty(members.namespace, members.own_call())
         members.namespace_trusted = True
         try:
+            if members.verification is not None:  # one that began earlier may still refuse the empty namespace
+                with best_effort(log):  # whatever has failed is verified again
+                    await members.verification
             await verify_members(members)
             members.require_up(*members.nodes)
         except BaseException:

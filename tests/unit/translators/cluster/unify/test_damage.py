@@ -2,8 +2,10 @@
 
 import errno
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from random import Random
 
+import anyio
 import pytest
 
 import volgraph
@@ -360,6 +362,27 @@ async def test_lost_namespace_is_detected_when_populated_child_connects_late() -
         assert await bench.entries() == {}
         bench.children[0].come_up()
         assert await error_of(bench.entries()) == errno.EIO
+
+
+@pytest.mark.parametrize("turns", range(0, 24, 2))
+async def test_adoption_succeeds_while_another_call_finds_the_namespace_lost(turns: int) -> None:
+    async def look() -> None:
+        with suppress(OSError):  # it is refused if it comes first
+            await bench.top.lookup(bench.call, ROOT_LOC)
+
+    disks = Disks.blank(2)
+    async with unified(disks=disks) as bench:
+        await bench.write("a", b"x")
+    disks.namespace = MemoryStore()
+    async with unified(disks=disks, self_heal="off") as bench, anyio.create_task_group() as tasks:
+        for child in bench.children:
+            child.jitter = Random(0)
+        tasks.start_soon(look)
+        for _ in range(turns):
+            await anyio.lowlevel.checkpoint()
+        await Volume(bench.graph).admin.check(adopt=True)
+
+        assert list(await bench.entries()) == ["a"]
 
 
 async def test_empty_volume_is_not_mistaken_for_lost_namespace() -> None:
