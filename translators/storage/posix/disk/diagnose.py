@@ -170,14 +170,19 @@ class ReadOnlyDisk(Disk):
     def _database(self, path: str) -> sqlite3.Connection:
         self._disk.close(self._disk.open(path, os.O_RDONLY))  # SQLite's error would have no errno
         if not os.path.exists(f"{path}-wal"):
-            return _in_memory(f"{Path(path).absolute().as_uri()}?immutable=1")
+            return _in_memory(f"{_file_uri(path)}?immutable=1")
         with tempfile.TemporaryDirectory() as scratch:
             for suffix in ("", "-wal"):
                 shutil.copyfile(f"{path}{suffix}", f"{scratch}/copy{suffix}")
-            return _in_memory(Path(scratch, "copy").as_uri())
+            return _in_memory(_file_uri(f"{scratch}/copy"))
 
     def _refuse(self, *_: object, **__: object) -> NoReturn:
         raise OSError(errno.EROFS, self._reason)
+
+
+def _file_uri(path: str) -> str:
+    """Return a path as a URI for SQLite. `Path.as_uri` imports `urllib.request` on first use, which can fail late."""
+    return "file://" + str(Path(path).absolute()).replace("%", "%25").replace("?", "%3F").replace("#", "%23")
 
 
 def _in_memory(uri: str) -> sqlite3.Connection:
