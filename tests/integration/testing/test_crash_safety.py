@@ -524,11 +524,15 @@ def write_whole(file, data, offset, flags):
         raise OSError("the disk is full")
 
 
-@pytest.mark.skipif(not hasattr(os, "RWF_APPEND"), reason="this build of Python has no pwritev2")
-@pytest.mark.parametrize("sync", ["RWF_DSYNC", "RWF_SYNC"])
+RWF_DSYNC, RWF_SYNC, RWF_APPEND = 2, 4, 16  # Linux's numbers, which some builds of Python lack
+
+
+@pytest.mark.parametrize("flag", [RWF_DSYNC, RWF_SYNC])
 @pytest.mark.parametrize(("offset", "append"), [(2, False), (-1, False), (0, True)])
-def test_synchronous_write_persists_only_its_own_bytes(sync, offset, append):
-    flag, more = getattr(os, sync), os.RWF_APPEND if append else 0
+def test_synchronous_write_persists_only_its_own_bytes(flag, offset, append, monkeypatch):
+    monkeypatch.setattr("volgraph.testing.crash.interception.RWF_SYNCS", RWF_DSYNC | RWF_SYNC)
+    monkeypatch.setattr("volgraph.testing.crash.interception.RWF_APPEND", RWF_APPEND)
+    more = RWF_APPEND if append else 0
 
     def write(file, first=flag):
         write_whole(file, b"te", -1, first)
