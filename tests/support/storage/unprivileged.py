@@ -11,6 +11,7 @@ import anyio
 
 from tests.support.storage.bricks import AS_ROOT
 from volgraph.graph import host
+from volgraph.imports import resolve_lazy_imports
 
 USER = host.account("nobody" if AS_ROOT else host.geteuid())
 
@@ -41,6 +42,16 @@ def as_user(backend: str, scenario: Callable[[Path], Awaitable[None]], directory
     run_unprivileged(lambda: str(anyio.run(scenario, directory, backend=backend)))
 
 
+def _report_as_user(work: Callable[[], str]) -> str:
+    try:
+        os.setgroups([])
+        os.setgid(USER.pw_gid)
+        os.setuid(USER.pw_uid)
+        return "+" + work()
+    except BaseException:
+        return "-" + traceback.format_exc()
+
+
 def run_unprivileged(work: Callable[[], str]) -> str:
     """Return `work()`, run as the unprivileged user. An error in it fails the test.
 
@@ -48,18 +59,13 @@ def run_unprivileged(work: Callable[[], str]) -> str:
     """
     if not AS_ROOT:
         return work()
+    resolve_lazy_imports()
     reading, writing = os.pipe()
     child = os.fork()
     if child == 0:
-        try:
+        try:  # whatever fails, the child must not return to pytest
             os.close(reading)
-            os.setgroups([])
-            os.setgid(USER.pw_gid)
-            os.setuid(USER.pw_uid)
-            report = "+" + work()
-        except BaseException:
-            report = "-" + traceback.format_exc()
-        try:
+            report = _report_as_user(work)
             os.write(writing, report[:1].encode() + report[1:][-REPORT_BYTES_MAX:].encode(errors="replace"))
         finally:
             os._exit(0)
