@@ -34,7 +34,6 @@ from volgraph.graph.runtime.futures import running_loop
 from volgraph.volspec import Dialect, Params
 
 from .errors import CLOSED
-from .forking import PerProcess
 from .opening import SCHEME, Source, Types, address_of, chosen_user, graph_of, linked, seconds, started
 from .sharing.plugins import Setting, settings_of, warn_of_uncompared
 from .sync.connection import Connection
@@ -495,7 +494,7 @@ def _close_all() -> None:
 
 @cache
 def _hook_worker_exit(process: host.ProcessKey) -> None:
-    """Use the exit hook of `multiprocessing`, once per process. Its forked workers skip `atexit`."""
+    """Use the exit hook of `multiprocessing`, once per process. Its forked workers drop inherited exit handlers."""
 
     def register(close: Callable[[], None]) -> None:
         util.Finalize(None, close, exitpriority=-sys.maxsize)
@@ -505,23 +504,6 @@ def _hook_worker_exit(process: host.ProcessKey) -> None:
 
 
 def _close_in_worker() -> None:
-    """Close the volumes when `atexit` would: after the threads that the process waits for."""
-
-    def others() -> list[threading.Thread]:
-        ours = threading.main_thread(), threading.current_thread()
-        return [each for each in threading.enumerate() if not each.daemon and each.is_alive() and each not in ours]
-
-    def close_last() -> None:
-        while threads := others():
-            threads[0].join()
-        _close_all()
-
     if multiprocessing.parent_process() is None or multiprocessing.get_start_method() == "spawn":
-        return  # `atexit` runs
-    if not others():
-        _close_all()
-    elif _closer_started.get().acquire(blocking=False):  # two would wait for each other
-        threading.Thread(target=close_last, name="volgraph-exit", daemon=False).start()
-
-
-_closer_started = PerProcess(threading.Lock)
+        return  # our own exit handler runs
+    _close_all()
