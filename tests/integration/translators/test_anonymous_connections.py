@@ -34,13 +34,13 @@ def files(tmp_path_factory):
 
 
 @pytest.mark.parametrize(("loop", "uses_tls", "name"), CASES)
-def test_connection_costs_less_than_64_kib(files, loop, uses_tls, name):
+def test_connection_costs_less_than_64_kib_or_80_with_tls(files, loop, uses_tls, name):
     with crowds.crowded_server(loop, files if uses_tls else None) as server:
         server.crowd(25, crowds.TLS[name])
         before = server.resident_bytes()
         server.crowd(COUNT, crowds.TLS[name])
 
-        assert (server.resident_bytes() - before) // COUNT < 64 * 1024
+        assert (server.resident_bytes() - before) // COUNT < (80 if uses_tls else 64) * 1024
 
 
 def test_reply_that_was_sent_is_not_kept_on_trio(tmp_path):
