@@ -15,6 +15,7 @@ from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack, suppress
 from importlib.util import find_spec
 from itertools import product
+from multiprocessing import get_context
 from pathlib import Path
 from tempfile import gettempdir
 from typing import NamedTuple
@@ -127,7 +128,7 @@ class Site(Deployment):
         for number in range(directories):
             self.call(Request("makedirs", f"/{number}"))
         self.close_clients()
-        with ProcessPoolExecutor(len(self.bricks)) as pool:
+        with ProcessPoolExecutor(len(self.bricks), get_context("spawn")) as pool:
             for seeded in [pool.submit(_seed, brick, files, directories) for brick in self.bricks]:
                 seeded.result()
 

@@ -1,10 +1,10 @@
 """new: once the new package is installed, its own tests pass, and volgraph finds its type."""
 
 import os
-import runpy
 import subprocess
 import sys
 from collections.abc import Callable
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -47,9 +47,9 @@ def test_generated_program_passes_crash_test_only_with_its_fsync(
     module = tmp_path / "my-lost-notes/my_lost_notes.py"
     module.write_text(module.read_text().replace("os.fsync(directory)", "pass"))
 
-    runpy.run_path("my-notes/test_my_notes.py")["test_notes_survive"]()
+    import_module("test_my_notes").test_notes_survive()
     with pytest.raises(CheckFailed, match="to keep call 4: fsync the directory after it"):
-        runpy.run_path("my-lost-notes/test_my_lost_notes.py")["test_notes_survive"]()
+        import_module("test_my_lost_notes").test_notes_survive()
 
 
 @pytest.mark.parametrize(("options", "directory"), [([], "volgraph-a1"), (["--program"], "a1")])

@@ -17,7 +17,7 @@ TYPES = {
     name
     for name, value in vars(options).items()
     if not name.startswith("_")
-    and (isinstance(value, OptionType) or getattr(value, "__annotations__", {}).get("return") == "OptionType")
+    and (isinstance(value, OptionType) or getattr(value, "__annotations__", {}).get("return") is OptionType)
 }
 ROWS = dict(re.findall(r"^\| `(\w+)(?:\([^`]*\))?` \| (.*?) \|", PAGE, re.MULTILINE))
 READ_ALIKE = ("integer", "boolean", "size", "percent", "share", "duration")

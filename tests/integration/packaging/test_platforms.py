@@ -26,6 +26,7 @@ remove(fcntl, "F_GETPIPE_SZ F_SETPIPE_SZ F_OFD_GETLK F_OFD_SETLK F_OFD_SETLKW")
 remove(os, "O_PATH O_TMPFILE O_NOATIME O_DIRECT O_LARGEFILE O_RSYNC")
 remove(os, "XATTR_CREATE XATTR_REPLACE getxattr setxattr listxattr removexattr getresuid getresgid pidfd_open")
 remove(os, "copy_file_range fdatasync posix_fallocate posix_fadvise pipe2 eventfd memfd_create sched_getaffinity")
+os.process_cpu_count = os.cpu_count  # as on every system without sched_getaffinity
 remove(resource, "prlimit")
 remove(select, "epoll")
 remove(signal, "SIGRTMIN SIGRTMAX SIGPWR sigtimedwait sigwaitinfo")
