@@ -3,6 +3,7 @@
 import copy
 import os
 import signal
+import subprocess
 import sys
 import threading
 import warnings
@@ -72,3 +73,27 @@ def test_child_compiles_a_codec_that_another_thread_was_compiling(monkeypatch):
     thread.join()
 
     assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
+
+
+FIRST_USE = """
+import os, sys, threading, time
+import volgraph
+
+def use():
+    import volgraph.slow
+
+volgraph.__path__.append(".")
+threading.Thread(target=use).start()
+while not hasattr(sys.modules.get("volgraph.slow"), "logging"):
+    time.sleep(0.001)
+if not (pid := os.fork()):
+    os._exit(not hasattr(sys.modules["volgraph.slow"], "log"))
+sys.exit(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
+"""
+
+
+def test_fork_waits_for_import_that_needs_the_lock_of_logging(tmp_path):
+    """`logging` takes its lock before a fork. The program imports it only after volgraph."""
+    (tmp_path / "slow.py").write_text("import logging, time\ntime.sleep(0.2)\nlog = logging.getLogger('slow')\n")
+
+    subprocess.run([sys.executable, "-c", FIRST_USE], cwd=tmp_path, check=True, timeout=HANG_SECONDS)
