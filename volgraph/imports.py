@@ -3,27 +3,33 @@
 A lazy import runs at the first use of its name, which is often the moment at which a disk has failed. It fails if
 volgraph is installed on that disk, or if an earlier entry of `sys.path`, such as the script's directory, is on a dead
 mount. Through a mount that this process serves, it deadlocks. After an upgrade in place, it mixes two releases.
+
+For the same reasons, nothing here is done twice: a second search for a missing extra would visit `sys.path` again.
 """
 
 import os
 import sys
 from contextlib import suppress
+from importlib import import_module
 from types import LazyImportType, ModuleType
 
-EVERYTHING = ("volgraph.", "traceback")  # `traceback` formats the errors that are logged
+EVERYTHING = ("volgraph.", "traceback.")  # `traceback` formats the errors that are logged
 REPLICATION = ("volgraph.translators.cluster.",)
-CHOSEN_AT_START = ("DefaultProtocol", "StrictProtocol")
-"""A mirror has resolved the protocol that it follows, and never needs the other."""
+CHOSEN_AT_START = ("DefaultProtocol", "StrictProtocol", "testing")
+"""Names that stay lazy. A mirror has resolved the protocol that it follows, and never needs the other."""
+
+_visited = {"volgraph.translators"}
+"""The modules that are not looked at again. That package only exports every translator."""
 
 
 def resolve_lazy_imports(prefixes: tuple[str, ...] = EVERYTHING) -> None:
-    """Resolve the lazy imports of all modules whose names start with a prefix, including those that this loads."""
-    done = set[str]()
-    while due := {name for name in [*sys.modules] if name.startswith(prefixes)} - done:
-        done |= due
-        for name in sorted(due):
-            if _serves_open_volumes(name) and (module := sys.modules.get(name)):
-                _resolve(module)
+    """Resolve the lazy imports of all modules in or below some packages, including the modules that this loads."""
+    while due := [name for name in sorted(sys.modules.copy().keys() - _visited) if f"{name}.".startswith(prefixes)]:
+        _visited.update(due)
+        for name in due:
+            if not name.startswith("volgraph.testing"):
+                with suppress(ImportError):  # another thread has just failed to import it
+                    _resolve(import_module(name))  # waits if another thread is still importing it
 
 
 def resolve_imports_at_risk() -> None:
@@ -31,20 +37,18 @@ def resolve_imports_at_risk() -> None:
 
     The root file system outlives every process. Even there, a mirror must be healed by the release that opened it.
     """
-    is_on_root = all(map(_is_on_root, (__file__, *sys.path)))
-    resolve_lazy_imports(REPLICATION if is_on_root else EVERYTHING)
-
-
-def _serves_open_volumes(name: str) -> bool:
-    """Return False for the testing kit, and for the package that exports every translator."""
-    return name != "volgraph.translators" and not name.startswith("volgraph.testing")
+    has_resolved_everything = "volgraph" in _visited  # as a mount has, whose loop must not stat a path inside it
+    if has_resolved_everything or not all(map(_is_on_root, (__file__, *sys.path))):
+        resolve_lazy_imports()
+    else:
+        resolve_lazy_imports(REPLICATION)
 
 
 def _resolve(module: ModuleType) -> None:
     unused = CHOSEN_AT_START if "trio" in sys.modules else (*CHOSEN_AT_START, "trio")
     for name, value in vars(module).copy().items():
         if type(value) is LazyImportType and name not in unused:
-            with suppress(ImportError):  # of an extra or of another system; the code that uses it reports that
+            with suppress(ImportError, OSError):  # an extra, or a module of another system; its user reports that
                 getattr(module, name)
 
 

@@ -12,6 +12,7 @@ from volgraph import imports
 # With -c, `sys.path` has the working directory, which may be on any mount.
 PROGRAM = """
 import errno, shutil, subprocess, sys, traceback
+from importlib.machinery import PathFinder
 import volgraph
 
 class DeadMount:
@@ -19,6 +20,13 @@ class DeadMount:
         print("imported", name)  # the importer may swallow the error
         raise OSError(errno.ENOTCONN, "dead mount", name)
 
+class NoExtras:
+    def find_spec(self, name, path=None, target=None):
+        spec = PathFinder.find_spec(name, path, target)
+        return None if name in ("uvloop", "sniffio", "trio") else spec
+
+sys.meta_path[sys.meta_path.index(PathFinder)] = NoExtras()
+NoExtras.find_distributions = staticmethod(PathFinder.find_distributions)
 with volgraph.open_sync("m.vol") as vol:
     sys.meta_path.insert(0, DeadMount())
     vol.mkdir("/d")
@@ -37,7 +45,9 @@ with volgraph.open_sync("m.vol") as vol:
         vol.read_bytes("/missing")
     except OSError:
         traceback.format_exc()
-    print(vol.read_bytes("/d/f"))
+    assert volgraph.__version__ and volgraph.to_spec
+    with volgraph.open_sync("m.vol") as second:
+        print(second.read_bytes("/d/f"))
 """
 
 

@@ -42,6 +42,7 @@ from tests.support.gluster.our_server import our_server
 from tests.support.paths import ROOT
 from tests.support.status import printed_commands
 from tests.support.storage.file_systems import file_system
+from volgraph.cli.startup import SHORT_SECONDS
 
 pytestmark = pytest.mark.usefixtures("on_tmpfs")
 
@@ -64,6 +65,16 @@ def test_background_mount_runs_until_unmounted(base: Path) -> None:
         assert os.listdir(directory) == []
         assert [(base / copy / "f").read_text() for copy in "ab"] == [content] * 2
     assert volgraph("heal", "--info", spec).stdout.startswith("0 healed, 0 pending")
+
+
+def test_mount_that_covers_a_directory_of_sys_path_keeps_replying(base: Path) -> None:
+    """With `python -m`, the working directory is on that path. A command looks at the path after its first second."""
+    command = [*VOLGRAPH, "mount", "--background", base / "mirror.vol", "."]
+    subprocess.run(command, cwd=base / "mnt", capture_output=True, check=True, timeout=TIMEOUT_SECONDS)
+    time.sleep(2 * SHORT_SECONDS)
+
+    assert volgraph("status", base / "mnt").returncode == 0
+    assert volgraph("unmount", base / "mnt").returncode == 0
 
 
 def test_unmount_reports_that_mount_process_is_suspended(base: Path) -> None:

@@ -9,7 +9,6 @@ import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import contextmanager
-from functools import partial
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Protocol
@@ -188,7 +187,7 @@ class HealthPage(logging.Handler):
 
     @property
     def pages(self) -> Pages:
-        files = {path: partial(_file, *file) for path, file in FILES.items()}
+        files = {path: _file(*file) for path, file in FILES.items()}
         return {**files, "/health.json": self._as_json, "/profile.json": self._profile, "/metrics": self._metrics}
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -253,5 +252,11 @@ class HealthPage(logging.Handler):
         )
 
 
-async def _file(name: str, kind: str) -> Page:
-    return Page(kind, (STATIC_DIR / name).read_bytes())
+def _file(name: str, kind: str) -> Callable[[], Awaitable[Page]]:
+    """Read a file now, because the disk on which volgraph is installed may be gone when it is requested."""
+    page = Page(kind, (STATIC_DIR / name).read_bytes())
+
+    async def serve() -> Page:
+        return page
+
+    return serve
