@@ -52,9 +52,8 @@ def test_sync_on_macos_reports_a_failed_flush_of_the_drive(tmp_path, monkeypatch
         raise OSError(next(errors), command)
 
     monkeypatch.setattr(local_files, "sys", SimpleNamespace(platform="darwin"))
-    monkeypatch.setitem(
-        vars(local_files), "fcntl", SimpleNamespace(fcntl=fcntl, F_FULLFSYNC="full")
-    )  # setattr would import it
+    module = SimpleNamespace(fcntl=fcntl, F_FULLFSYNC="full")
+    monkeypatch.setitem(vars(local_files), "fcntl", module)  # setattr would import the real one
     with open(tmp_path / "key", "wb") as file:
         local_files.sync_file(file.fileno())
         with pytest.raises(OSError, match="full") as raised:
