@@ -1,7 +1,7 @@
 """A TCP transport and listener for both asyncio loops of Windows.
 
-Those of asyncio do not meet the contract of `Connection`. From Python 3.12 on, the selector loop silently drops a
-buffer whose send would block. On the proactor loop, which is the default:
+Those of asyncio do not meet the contract of `Connection`. The selector loop of the Python that the tests run under
+Wine silently drops a buffer whose send would block. On the proactor loop, which is the default:
 
 - A second write waits for the next loop iteration, so `send_now` could not release a lock before the loop blocks.
 - A long write shows no progress, so a slow link would look like a dead server.
