@@ -13,6 +13,10 @@ from contextlib import suppress
 from importlib import import_module
 from types import LazyImportType, ModuleType
 
+from volgraph.graph.logs import best_effort, get_logger
+
+log = get_logger()
+
 EVERYTHING = ("volgraph.", "traceback.")  # `traceback` formats the errors that are logged
 REPLICATION = ("volgraph.translators.cluster.",)
 CHOSEN_AT_START = ("DefaultProtocol", "StrictProtocol", "testing")
@@ -48,7 +52,8 @@ def _resolve(module: ModuleType) -> None:
     unused = CHOSEN_AT_START if "trio" in sys.modules else (*CHOSEN_AT_START, "trio")
     for name, value in vars(module).copy().items():
         if type(value) is LazyImportType and name not in unused:
-            with suppress(ImportError, OSError):  # an extra, or a module of another system; its user reports that
+            # The code that uses the name reports a missing extra, a module of another system, or a dead mount.
+            with suppress(ImportError), best_effort(log):
                 getattr(module, name)
 
 
