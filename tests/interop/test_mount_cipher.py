@@ -26,6 +26,6 @@ def test_files_and_sqlite_work_on_encrypted_mount(tmp_path):
 
         assert (mount.path / "f").read_bytes() == data.ljust(5_000_000, b"\0")
         assert sorted(os.listdir(mount.path)) == ["db", "f"]
-    stored = [each.read_bytes() for each in tmp_path.rglob("db")]
+    stored = [each.read_bytes() for each in tmp_path.glob("*/db")]  # not rglob: a gfid may begin with db
     assert len(stored) == 2
     assert not any(b"confidential" in each for each in stored)
