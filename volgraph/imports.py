@@ -19,11 +19,11 @@ log = get_logger()
 
 EVERYTHING = ("volgraph.", "traceback.")  # `traceback` formats the errors that are logged
 REPLICATION = ("volgraph.translators.cluster.",)
-CHOSEN_AT_START = ("DefaultProtocol", "StrictProtocol", "testing")
-"""Names that stay lazy. A mirror has resolved the protocol that it follows, and never needs the other."""
+UNNEEDED = ("DefaultProtocol", "StrictProtocol", "testing")
+"""Names that stay lazy. A mirror has resolved the protocol that it follows, and no open volume needs the kit."""
 
 _visited = {"volgraph.translators"}
-"""The modules that are not looked at again. That package only exports every translator."""
+"""The modules that are skipped from now on. Resolving `volgraph.translators` would load every translator."""
 
 
 def resolve_lazy_imports(prefixes: tuple[str, ...] = EVERYTHING) -> None:
@@ -31,7 +31,7 @@ def resolve_lazy_imports(prefixes: tuple[str, ...] = EVERYTHING) -> None:
     while due := [name for name in sorted(sys.modules.copy().keys() - _visited) if f"{name}.".startswith(prefixes)]:
         _visited.update(due)
         for name in due:
-            if not name.startswith("volgraph.testing"):
+            if not name.startswith("volgraph.testing"):  # the kit would load trio and fsspec
                 with suppress(ImportError):  # another thread has just failed to import it
                     _resolve(import_module(name))  # waits if another thread is still importing it
 
@@ -49,9 +49,10 @@ def resolve_imports_at_risk() -> None:
 
 
 def _resolve(module: ModuleType) -> None:
-    unused = CHOSEN_AT_START if "trio" in sys.modules else (*CHOSEN_AT_START, "trio")
+    # trio is slow to import, and only an application that has imported it runs on it.
+    unneeded = UNNEEDED if "trio" in sys.modules else (*UNNEEDED, "trio")
     for name, value in vars(module).copy().items():
-        if type(value) is LazyImportType and name not in unused:
+        if type(value) is LazyImportType and name not in unneeded:
             # The code that uses the name reports a missing extra, a module of another system, or a dead mount.
             with suppress(ImportError), best_effort(log):
                 getattr(module, name)
