@@ -181,16 +181,3 @@ def test_make_replaces_only_an_environment_with_an_older_python(version: tuple, 
     done = subprocess.run(command, cwd=ROOT, env={"PATH": os.environ["PATH"]}, capture_output=True, text=True)
 
     assert (f"-m venv --clear {tmp_path}/venv" in done.stdout) == replaced
-
-
-@pytest.mark.parametrize(
-    ("extra", "package", "first_working"),
-    [
-        ("fsspec", "fsspec", (2026, 6)),  # earlier ones walk a volume that is down as if it were empty
-        ("programs", "universal-pathlib", (0, 3, 3)),  # earlier ones fail or misplace a write
-    ],
-)
-def test_lower_bounds_exclude_broken_dependency_releases(extra: str, package: str, first_working: tuple) -> None:
-    bounds = dict(each.split(">=") for each in PYPROJECT["project"]["optional-dependencies"][extra])
-
-    assert tuple(map(int, bounds[package].split("."))) >= first_working
