@@ -29,7 +29,6 @@ from benchmarks.measure import QUICK, Scale
 from benchmarks.mounts import served_mirror
 from benchmarks.tables import Row, Table
 from tests.support.gluster.mounts import Mounted, mounted, require_fuse
-from volgraph.translators.cluster.afr import recommended_options
 
 FILES = 200
 TURNS = 3
@@ -41,7 +40,7 @@ RELEASE_SECONDS = 0.2
 MIRRORS = {
     "default": ("ab", {}),
     "strict": ("abc", {"strict-writes": "on"}),
-    "recommended": ("abc", recommended_options(over_servers=True)),
+    "recommended": ("abc", {"strict-writes": "on"}),
 }
 BOUNDS = {
     "cp -r": {"default": 10.5, "strict": 16, "recommended": 16},

@@ -13,7 +13,7 @@ from volgraph.volspec.errors import PROBLEMS_MAX
 from volgraph.volspec.fill import COMMAND_REFUSED, NO_COMMANDS
 
 from . import options
-from .graph import Graph, children_first, exported_volume
+from .graph import Graph, children_first, exported_volume, sites_of, written_nodes
 from .linking.placement import misplaced_nodes
 from .linking.redaction import record_parameters, secret_options
 from .linking.registry import ALIASES, DATA_LAYOUT_TYPES, KNOWN_TO_GLUSTERFS, USE_GLUSTERFS, Types
@@ -103,9 +103,10 @@ def check(graph: Graph) -> None:
     It also checks that names are unique and that no child is repeated, which volspec does for specs.
     """
     found: list[tuple[Translator, str, str]] = []
-    known = all_capabilities(graph.nodes)
+    nodes = written_nodes(graph.top)
+    known = all_capabilities(nodes)
     names: set[str] = set()
-    for node in graph.nodes:
+    for node in nodes:
         if node.name in names:
             hint = "give each node a unique name: replication identifies replicas by name"
             found.append((node, f"several nodes are called '{node.name}'", hint))
@@ -169,9 +170,10 @@ def link(
 
 
 def used_nodes(nodes: Iterable[Translator]) -> list[Translator]:
-    """Return these nodes, and those of the volumes that their options name, which a node may run separately."""
+    """Return these nodes, their sites, and the volumes that their options name, which a node may run separately."""
     used = list(nodes)
     for node in used:
+        used += [site for site in sites_of(node) if site not in used]
         for declared in options.options_of(type(node)):
             if declared.type is options.volume and isinstance(named := getattr(node, declared.field), Translator):
                 used += [each for each in children_first(named) if each not in used]

@@ -27,6 +27,7 @@ lazy import trio
 
 from volgraph.graph import Graph, ReplyFuture, Seams, Translator, host
 from volgraph.graph.admin import LocalDisk, find_all
+from volgraph.graph.graph import written_children, written_nodes
 from volgraph.graph.linking.render import options_set
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.runtime import log_queue
@@ -237,8 +238,8 @@ def disks_of(graph: Graph) -> Use | None:
     if not find_all(graph.nodes, LocalDisk):
         return None
     return [
-        (type(node), node.name, options_set(node), settings_of(node), [child.name for child in node.children])
-        for node in graph.nodes
+        (type(node), node.name, options_set(node), settings_of(node), [each.name for each in written_children(node)])
+        for node in written_nodes(graph.top)
     ]
 
 

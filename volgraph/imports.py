@@ -19,8 +19,10 @@ log = get_logger()
 
 EVERYTHING = ("volgraph.", "traceback.")  # `traceback` formats the errors that are logged
 REPLICATION = ("volgraph.translators.cluster.",)
-UNNEEDED = ("DefaultProtocol", "StrictProtocol", "testing")
-"""Names that stay lazy. A mirror has resolved the protocol that it follows, and no open volume needs the kit."""
+UNNEEDED = ("testing",)
+"""Names that stay lazy: no open volume needs the kit."""
+PROTOCOLS = ("DefaultProtocol", "StrictProtocol")
+"""These stay lazy too if only `REPLICATION` is resolved. A mirror that is up has resolved the one that it follows."""
 
 _visited = {"volgraph.translators"}
 """The modules that are skipped from now on. Resolving `volgraph.translators` would load every translator."""
@@ -33,7 +35,7 @@ def resolve_lazy_imports(prefixes: tuple[str, ...] = EVERYTHING) -> None:
         for name in due:
             if not name.startswith("volgraph.testing"):  # the kit would load trio and fsspec
                 with suppress(ImportError):  # another thread has just failed to import it
-                    _resolve(import_module(name))  # waits if another thread is still importing it
+                    _resolve(import_module(name), prefixes)  # waits if another thread is still importing it
 
 
 def resolve_imports_at_risk() -> None:
@@ -48,9 +50,10 @@ def resolve_imports_at_risk() -> None:
         resolve_lazy_imports(REPLICATION)
 
 
-def _resolve(module: ModuleType) -> None:
+def _resolve(module: ModuleType, prefixes: tuple[str, ...]) -> None:
     # trio is slow to import, and only an application that has imported it runs on it.
-    unneeded = UNNEEDED if "trio" in sys.modules else (*UNNEEDED, "trio")
+    unneeded: tuple[str, ...] = UNNEEDED if "trio" in sys.modules else (*UNNEEDED, "trio")
+    unneeded += PROTOCOLS if prefixes == REPLICATION else ()
     for name, value in vars(module).copy().items():
         if type(value) is LazyImportType and name not in unneeded:
             # The code that uses the name reports a missing extra, a module of another system, or a dead mount.

@@ -22,7 +22,7 @@ from volgraph.volspec.reading import SCHEME as SCHEME
 lazy from volgraph.translators.protocol import add_watch, fetch_spec, found_no_server, refuse_local_types
 
 from .errors import CLOSED, StrPath, at_path
-from .imports import resolve_imports_at_risk
+from .imports import REPLICATION, resolve_imports_at_risk, resolve_lazy_imports
 from .text import spec_words
 from .vfs.bricks import bricks_of
 from .vfs.portal import loop_options as loop_options
@@ -294,6 +294,8 @@ async def entered(graph: Graph, wait: float, brief: bool = False) -> AsyncIterat
         if not brief:  # a command does this once it has run for a while
             resolve_imports_at_risk()
         await graph.heard_from_all(wait)
+        if not brief:  # a mirror may have fallen back to the blame rules
+            resolve_lazy_imports(REPLICATION)
         yield graph
 
 

@@ -39,7 +39,7 @@ from volgraph.graph import (
     host,
 )
 from volgraph.graph.admin import Handover, LocalDisk, find_all, mirrors_in
-from volgraph.graph.graph import Origin, Warn
+from volgraph.graph.graph import Origin, Warn, written_children
 from volgraph.graph.link import used_nodes
 from volgraph.graph.linking.secret_files import (
     Renewal,
@@ -291,7 +291,7 @@ class ReloadableGraph(Graph):
             await check(new)
         refuse_overlaps(new)
         self._refuse_other_server(new.top)
-        _refuse_mode_change(old, new)
+        _refuse_mode_change(old if self._is_offline else self, new)
         donor = new.top
         keeps_nodes = self._can_keep_nodes(spec, new)
         if not keeps_nodes:
@@ -404,8 +404,10 @@ class ReloadableGraph(Graph):
     async def _refuse_unserved(self, new: Graph) -> None:
         """Let each mirror refuse its successor now. Otherwise calls would wait while that fails to start."""
         successors = self._counterparts(new)
-        for node, mirror in find_all(successors, Handover).items():
-            await mirror._check_reload([child.name for child in successors[node].children])
+        for node, mirror in find_all(filter(successors.__contains__, self.nodes), Handover).items():
+            is_strict = isinstance(node, ModeUser) and node.is_strict  # otherwise its successor will run its sites
+            replicas = successors[node].children if is_strict else written_children(successors[node])
+            await mirror._check_reload([child.name for child in replicas])
 
     async def _refuse_stale_remainder(self, names: set[str]) -> None:
         """Raise EBUSY if keeping only these nodes leaves a mirror no good replica. Applications would see old files."""
@@ -599,12 +601,13 @@ class ReloadableGraph(Graph):
 
 
 def _refuse_mode_change(old: Graph, new: Graph) -> None:
-    """Raise EINVAL if a mirror would gain or lose `strict-writes`, which its bricks store."""
-    before = {node.name: node.strict_writes for node in old.nodes if isinstance(node, ModeUser)}
+    """Raise EINVAL if a mirror would gain or lose the strict protocol, which its bricks store."""
+    was_strict = {node.name: node.is_strict for node in old.nodes if isinstance(node, ModeUser)}
     for node in new.nodes:
-        if isinstance(node, ModeUser) and before.get(node.name, node.strict_writes) != node.strict_writes:
+        if isinstance(node, ModeUser) and node.name in was_strict and not node.can_follow(was_strict[node.name]):
             convert = Remedy("stop all clients; then", ("volgraph", "convert", SPEC))
-            raise refusal(errno.EINVAL, f"{node.name}: a reload cannot change option strict-writes", convert)
+            fact = f"{node.name}: a reload cannot change between the strict protocol and the blame rules"
+            raise refusal(errno.EINVAL, fact, convert)
 
 
 @attrs.frozen(eq=False)

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from volgraph.graph import Assumption, Graph, Translator, children_first
 from volgraph.graph.admin import Listening, LocalDisk, Remote, find_all, mirrors_in
-from volgraph.graph.graph import whole_exports
+from volgraph.graph.graph import whole_exports, written_below, written_nodes
 from volgraph.graph.host import IS_WINDOWS
 from volgraph.graph.linking.placement import placement_of
 from volgraph.graph.linking.registry import also_declared, is_overridden
@@ -117,7 +117,7 @@ def nesting_warnings(graph: Graph, others: Iterable[Graph]) -> Iterator[str]:
 
 
 def _is_strict(node: Translator) -> bool:
-    return isinstance(node, ModeUser) and node.strict_writes
+    return isinstance(node, ModeUser) and node.is_strict
 
 
 # --- the same volume --------------------------------------------------------------------------------------------------
@@ -142,9 +142,9 @@ def volume_change(old: Translator, new: Translator) -> str:
 
 def kept_names(old: Translator, new: Translator) -> set[str]:
     """Return the names of the nodes of `old` that `new` still has, or of which it has a brick under any name."""
-    names = {node.name for node in children_first(new)}
+    names = {node.name for node in written_nodes(new)}
     locations = _locations_below(new)
-    return {node.name for node in children_first(old) if node.name in names or _locations_below(node) & locations}
+    return {node.name for node in written_nodes(old) if node.name in names or _locations_below(node) & locations}
 
 
 def inherited_stale(stale: Mapping[Translator, Mapping[str, Sequence[str]]], new: Translator) -> dict[str, list[str]]:
@@ -209,7 +209,7 @@ def _routes(node: Translator, layers: tuple[Translator, ...] = ()) -> Iterator[_
     if not node.below or node.has_other_users:
         yield _Route(node, layers, _locations(node))
         return
-    below = node.below
+    below = written_below(node)
     if node.listens:  # a brick may be exported beside its mirror
         below = whole_exports(node)
     elif _is_cluster(node) or is_transform(node):

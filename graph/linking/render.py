@@ -10,7 +10,7 @@ lazy import json
 import attrs
 from attrs import frozen
 
-from ..graph import children_first
+from ..graph import written_below, written_children, written_nodes
 from ..options import REDACTED, options_of
 from ..translator import Translator
 
@@ -34,7 +34,7 @@ def label(node: Translator) -> str:
 
 def tree(top: Translator, describe: Callable[[Translator], str] = label, strokes: Strokes | None = None) -> str:
     """Return a text tree with one line per node. The children of a node with several parents appear once."""
-    return drawn(top, describe, lambda node: node.below, lambda node: node, strokes or Strokes())
+    return drawn(top, describe, written_below, lambda node: node, strokes or Strokes())
 
 
 def drawn[T](
@@ -70,7 +70,8 @@ def mermaid(top: Translator) -> str:
         lines.append(f'  n{number}["{_mermaid_text(node.name)}<br/>{_mermaid_text(node.type_name)}"]')
     for node, number in numbers.items():
         lines += [
-            f"  n{number} {'-->' if child in node.children else '-.->'} n{numbers[child]}" for child in node.below
+            f"  n{number} {'-->' if child in written_children(node) else '-.->'} n{numbers[child]}"
+            for child in written_below(node)
         ]
     return "\n".join(lines)
 
@@ -82,8 +83,8 @@ def dot(top: Translator) -> str:
     for node, number in numbers.items():
         lines.append(f'  n{number} [label="{_dot_text(node.name)}\\n{_dot_text(node.type_name)}"];')
     for node, number in numbers.items():
-        for child in node.below:
-            style = "" if child in node.children else " [style=dashed]"
+        for child in written_below(node):
+            style = "" if child in written_children(node) else " [style=dashed]"
             lines.append(f"  n{number} -> n{numbers[child]}{style};")
     return "\n".join([*lines, "}"])
 
@@ -95,9 +96,9 @@ def as_json(top: Translator) -> str:
             "name": node.name,
             "type": node.type_name,
             "options": options_set(node),
-            "children": [child.name for child in node.children],
+            "children": [child.name for child in written_children(node)],
         }
-        for node in children_first(top)
+        for node in written_nodes(top)
     ]
     return json.dumps({"top": top.name, "volumes": nodes}, indent=2)
 
@@ -125,7 +126,7 @@ def _plain(value: Any) -> Any:
 
 def _numbers(top: Translator) -> dict[Translator, int]:
     """Number the nodes from the top down. Numbers are safe identifiers, whereas names may contain any character."""
-    return {node: number for number, node in enumerate(reversed(children_first(top)))}
+    return {node: number for number, node in enumerate(reversed(written_nodes(top)))}
 
 
 def _mermaid_text(text: str) -> str:

@@ -28,7 +28,7 @@ from ..admin import (
 )
 from ..errors import fail
 from ..features import features_of
-from ..graph import children_first, own_nodes
+from ..graph import children_first, own_nodes, sites_of
 from ..healing import Backlog, HealHistory
 from ..linking.placement import placement_of
 from ..logs import best_effort, get_logger, ignoring
@@ -248,6 +248,12 @@ def _with_roles(status: NodeStatus, node: Translator) -> NodeStatus:
         status = attrs.evolve(status, progress=follower.progress(), lag=follower.lag())
     if (healer := implementation_of(node, Healable)) is not None:
         status = attrs.evolve(status, is_mirror=healer.is_mirror, progress=healer.progress(), scanned=healer.scanned())
+    if sites := sites_of(node)[::-1]:
+        replicas = [
+            attrs.evolve(replica, sites=tuple(site.name for site in sites if child in children_first(site)))
+            for child, replica in zip(node.children, status.children, strict=True)
+        ]
+        status = attrs.evolve(status, children=tuple(replicas))
     if status.is_mirror and status.is_up:
         status = attrs.evolve(status, required=_required_replicas(node))
     if implementation_of(node, Rebalancing) is not None:

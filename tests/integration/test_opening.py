@@ -11,13 +11,14 @@ import pytest
 
 import volgraph
 from tests.support.mirror_kinds import MirrorKind, on_both_kinds
+from tests.support.rules import blame_mirror
 from tests.support.waiting import HANG_SECONDS
 from volgraph import SpecError, Translator
 from volgraph.graph import EVERYTHING, ChildDown, ChildUp, Event, ParentUp
 from volgraph.graph import options as kinds
 from volgraph.graph.status.diagnosis import absences
 from volgraph.graph.status.text import lines
-from volgraph.translators import Afr, Memory, PassThrough, Posix
+from volgraph.translators import Memory, PassThrough, Posix
 
 pytestmark = pytest.mark.anyio
 
@@ -108,7 +109,7 @@ async def test_cancellation_closes_open_files(anyio_backend: str) -> None:
 async def test_open_does_not_wait_for_child_reported_down(
     anyio_backend: str,
 ) -> None:
-    top = Afr("mirror", (Memory("near"), ScriptedLeaf("far", reports="no route")), known_children=False)
+    top = blame_mirror("mirror", (Memory("near"), ScriptedLeaf("far", reports="no route")), known_children=False)
     with anyio.fail_after(HANG_SECONDS):
         async with volgraph.open(top, wait=3600) as vol:
             await vol.write_bytes("/f", b"one copy")
@@ -117,7 +118,7 @@ async def test_open_does_not_wait_for_child_reported_down(
 
 async def test_new_mirror_needs_every_child_and_names_missing_one(anyio_backend: str) -> None:
     with pytest.raises(OSError) as caught:
-        async with volgraph.open(Afr("mirror", (Memory("near"), ScriptedLeaf("far", reports="no route")))):
+        async with volgraph.open(blame_mirror("mirror", (Memory("near"), ScriptedLeaf("far", reports="no route")))):
             pass
 
     assert caught.value.errno == errno.ENOTCONN
@@ -125,7 +126,7 @@ async def test_new_mirror_needs_every_child_and_names_missing_one(anyio_backend:
 
 
 async def test_open_of_down_volume_names_each_cause(anyio_backend: str) -> None:
-    top = Afr(
+    top = blame_mirror(
         "mirror", (ScriptedLeaf("a", reports="no such directory"), ScriptedLeaf("b", reports="connection refused"))
     )
     with pytest.raises(OSError) as caught:
@@ -156,7 +157,7 @@ async def test_python_stack_with_duplicate_names_is_refused(anyio_backend: str) 
     child = Memory("a")
     for children, message in (((Memory("a"), Memory("a")), "several nodes are called 'a'"), ((child, child), "twice")):
         with pytest.raises(SpecError, match=message):
-            async with volgraph.open(Afr("mirror", children)):
+            async with volgraph.open(blame_mirror("mirror", children)):
                 pass
 
 
@@ -182,7 +183,7 @@ async def test_missing_spec_error_has_its_file_name(anyio_backend: str) -> None:
 
 
 async def test_status_shows_the_graph_with_each_state(anyio_backend: str) -> None:
-    top = Afr("mirror", (Memory("a"), ScriptedLeaf("b", reports="away")), known_children=False)
+    top = blame_mirror("mirror", (Memory("a"), ScriptedLeaf("b", reports="away")), known_children=False)
     async with volgraph.open(top) as vol:
         status = vol.status()
 
@@ -238,7 +239,7 @@ async def test_async_file_refuses_text_with_hint(anyio_backend: str) -> None:
 async def test_bricks_sharing_a_directory_are_refused(anyio_backend: str, tmp_path: Path) -> None:
     bricks = [Posix(name, directory=str(tmp_path)) for name in "ab"]
     with pytest.raises(OSError, match=f"the directory {tmp_path} of brick 'b' is that of brick 'a'") as caught:
-        async with volgraph.open(Afr("mirror", bricks)):
+        async with volgraph.open(blame_mirror("mirror", bricks)):
             pass
     assert caught.value.errno == errno.EINVAL
 
@@ -266,7 +267,7 @@ async def test_open_warns_about_offline_replica(names: str, codes: list[str], ca
     """Two of three replicas have all changes, because each change needs two."""
     online = [Memory(name) for name in names]
     async with volgraph.open(
-        Afr("mirror", [*online, ScriptedLeaf("b", reports="no disk")], known_children=False)
+        blame_mirror("mirror", [*online, ScriptedLeaf("b", reports="no disk")], known_children=False)
     ) as vol:
         at_first = await absences(vol.graph.nodes)
         if len(online) > 1:
@@ -280,7 +281,7 @@ async def test_open_warns_about_offline_replica(names: str, codes: list[str], ca
 
 async def test_open_warns_about_unresponsive_replica(caplog: pytest.LogCaptureFixture) -> None:
     online = [Memory(name) for name in "ac"]
-    async with volgraph.open(Afr("mirror", [*online, ScriptedLeaf("b")], known_children=False), wait=0.05):
+    async with volgraph.open(blame_mirror("mirror", [*online, ScriptedLeaf("b")], known_children=False), wait=0.05):
         pass
 
     assert [message.splitlines()[0] for message in caplog.messages] == ["mirror works without b: no reply yet"]

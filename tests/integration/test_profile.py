@@ -15,6 +15,7 @@ import volgraph
 from tests.support.cluster.served_tree import empty_tree, put, record_fops
 from tests.support.mirror_kinds import DEFAULT, on_both_kinds
 from tests.support.paths import ROOT
+from tests.support.rules import blame_mirror
 from volgraph import testing
 from volgraph.graph import FOPS, ROOT_LOC, Call, Translator, features_of
 from volgraph.graph.helpers import subscribe_changes, unsubscribe_changes
@@ -158,7 +159,7 @@ async def test_resolver_is_counted_with_quorum_wait(tmp_path):
     for name in "ab":
         (tmp_path / name).mkdir()
     bricks = [Posix(name, directory=tmp_path / name) for name in "ab"]
-    async with volgraph.open(Afr("mirror", bricks, quorum_wait=5, self_heal_daemon=False)) as vol:
+    async with volgraph.open(blame_mirror("mirror", bricks, quorum_wait=5, self_heal_daemon=False)) as vol:
         await vol.write_bytes("/f", b"")
         await vol.stat("/f")
         with vol.profile() as profile:
@@ -372,7 +373,7 @@ async def test_lock_contention_makes_no_replica_slow(mirror_kind):
 
 @virtual_time
 async def test_slow_replica_of_a_nested_mirror_is_named_at_both_levels():
-    top = Afr("outer", [Memory("a"), Afr("inner", [Memory("b"), delayed("c", 0.4, "writev")])])
+    top = blame_mirror("outer", [Memory("a"), blame_mirror("inner", [Memory("b"), delayed("c", 0.4, "writev")])])
     async with volgraph.open(top) as vol:
         with vol.profile() as profile:
             await put(vol, "/f")
@@ -384,7 +385,7 @@ async def test_slow_replica_of_a_nested_mirror_is_named_at_both_levels():
 
 async def test_io_stats_profiles_only_its_subtree():
     stats, sibling = IoStats("stats", [Memory("a")]), Memory("b")
-    async with volgraph.open(Afr("mirror", [PassThrough("elided", [stats]), sibling])) as vol:
+    async with volgraph.open(blame_mirror("mirror", [PassThrough("elided", [stats]), sibling])) as vol:
         with vol.profile():
             await vol.write_bytes("/f", b"ab")
         await vol.write_bytes("/g", b"c")

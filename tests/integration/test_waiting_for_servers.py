@@ -9,12 +9,13 @@ import pytest
 
 import volgraph
 from tests.support.protocol.simulated import PORT, both_backends, serving
+from tests.support.rules import blame_mirror
 from tests.support.waiting import HANG_SECONDS
 from volgraph.command import main
 from volgraph.graph.net.asyncio import Sockets
 from volgraph.testing.runtime.loop import run
 from volgraph.testing.runtime.network import SimNetwork, simulated
-from volgraph.translators import Afr, Client, Memory, Server
+from volgraph.translators import Client, Memory, Server
 
 STARTS_AFTER = 5.0
 REFUSED = re.escape("far is not up: far: server:24007: Connection refused")
@@ -77,7 +78,9 @@ def test_open_without_wait_fails_immediately(backend):
 
 @both_backends
 def test_available_mirror_does_not_wait_for_missing_server(backend):
-    took, error = seconds_to_open(backend, Afr("mirror", [Memory("near"), far()], known_children=False), wait=30)
+    took, error = seconds_to_open(
+        backend, blame_mirror("mirror", [Memory("near"), far()], known_children=False), wait=30
+    )
 
     assert error is None
     assert took < 1

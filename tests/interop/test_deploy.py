@@ -20,8 +20,8 @@ import pytest
 from tests.support.containers import private_network
 from tests.support.docs import code_blocks
 from tests.support.reloading import apply_diff
+from tests.support.rules import STRICT
 from tests.support.waiting import HANG_SECONDS, wait_until
-from volgraph.translators.cluster.afr import recommended_options
 
 HOME, BRICK, POINT = "/etc/volgraph/data", "/srv/data", "/mnt/data"
 SPEC = f"{HOME}/data.vol"
@@ -673,9 +673,7 @@ def test_default_mirror_is_converted_by_guide_commands():
         app = network.hosts[-1]
         create_cluster(network)
         for path in network.directory.glob("cluster/**/data.vol"):
-            path.write_text(
-                re.sub(rf"  option ({'|'.join(recommended_options(over_servers=True))}) .*\n", "", path.read_text())
-            )
+            path.write_text(re.sub(rf"  option ({'|'.join(dict(STRICT))}) .*\n", "", path.read_text()))
         install_cluster(network)
         app.run(f"echo old >{POINT}/f")
 

@@ -11,9 +11,9 @@ from tests.support.gluster.mounts import UNIFY, bricks, mounted, served
 from tests.support.gluster.volfiles import volume
 from tests.support.partitions.cluster import cluster as cluster
 from tests.support.partitions.cluster import mirror_spec
+from tests.support.rules import STRICT
 from tests.support.scenarios.file_clock import advance_file_clock
 from tests.support.waiting import wait_until
-from volgraph.translators.cluster.afr import recommended_options
 
 STACKS = ["default servers", "recommended servers"]
 STACKS += map(soak, ["default disks", "recommended disks", "unify", "shard", "cipher"])
@@ -25,7 +25,7 @@ def mounts(request, tmp_path_factory):
     stack, first, second = request.param, tmp_path_factory.mktemp("first"), tmp_path_factory.mktemp("second")
     options = {"post-op-delay-secs": 600}
     if "recommended" in stack:
-        options |= recommended_options(over_servers="servers" in stack)
+        options |= dict(STRICT)
     with ExitStack() as exits:
         spec = exits.enter_context(served(first, "abc")) if "servers" in stack else bricks("abc")
         spec = UNIFY if stack == "unify" else spec + volume("mirror", "cluster/afr", options, *"abc")
@@ -177,7 +177,7 @@ def test_change_advances_ctime_of_a_new_directory(mounts, writer, change):
 def test_attributes_stand_still_when_eager_locks_end(tmp_path, stack):
     options = {"post-op-delay-secs": 0.2}
     if "recommended" in stack:
-        options |= recommended_options(over_servers="servers" in stack)
+        options |= dict(STRICT)
     changes = {
         "mkdir": os.mkdir,
         "chmod-directory": lambda path: (path.mkdir(), path.chmod(0o700)),

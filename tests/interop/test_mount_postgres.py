@@ -15,9 +15,9 @@ from tests.support.cases import nightly, soak
 from tests.support.gluster.mounts import TIMEOUT_SECONDS, mounted, open_to_all, require_fuse, volgraph
 from tests.support.gluster.volfiles import volume
 from tests.support.partitions.relay import LOOPBACK, Direction, Relay
+from tests.support.rules import STRICT
 from tests.support.scenarios.serving import ServerProcess
 from tests.support.waiting import wait_until
-from volgraph.translators.cluster.afr import recommended_options
 
 pytestmark = pytest.mark.usefixtures("on_tmpfs")
 
@@ -117,7 +117,7 @@ def test_concurrent_appends_and_syncs_survive_rolling_kills(servers):
         print(file=writer.stdin, flush=True)
         assert writer.stdout.readline(), writer.stderr.read()
 
-    with servers.mount(healer="on", rules=recommended_options(over_servers=True)) as mount:
+    with servers.mount(healer="on", rules=dict(STRICT)) as mount:
         pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
         with subprocess.Popen([sys.executable, "-c", COMMITTERS, mount.path], text=True, **pipes) as writer:
             servers.kill_in_turn(mount, "abc", wait_for_calls)

@@ -12,12 +12,12 @@ import pytest
 from tests.support.cases import soak
 from tests.support.gluster.mounts import mounted, require_fuse, volgraph, volume
 from tests.support.gluster.our_server import our_server
+from tests.support.rules import STRICT
 from tests.support.waiting import HANG_SECONDS, wait_until
-from volgraph.translators.cluster.afr import recommended_options
 
 pytestmark = pytest.mark.usefixtures("on_tmpfs")
 
-RULES = {"default": {}, "recommended": recommended_options(over_servers=True)}
+RULES = {"default": {}, "recommended": dict(STRICT)}
 
 
 class Servers:

@@ -19,6 +19,7 @@ import volgraph
 from tests.support.cases import soak_except
 from tests.support.gluster.real_gluster import PROGRAM_SECONDS, Brick, Gluster, Mount
 from tests.support.gluster.volfiles import heal_daemon_volfile, replicate_volfile
+from tests.support.rules import blame_mirror
 from tests.support.scenarios.brick_contents import contents, differences, pending_heals, without_gfids, without_links
 from tests.support.scenarios.real_trees import LocalFiles, Plan, make_tree, plan
 from tests.support.scenarios.serving import ServerProcess
@@ -143,7 +144,9 @@ def _bricks(
 
 def our_afr(remotes: Sequence[tuple[int, str]], heals: bool = True) -> Afr:
     """Name the children as GlusterFS does, so that both use the same changelog keys."""
-    return Afr("mirror", [_client(number, *remote) for number, remote in enumerate(remotes)], self_heal_daemon=heals)
+    return blame_mirror(
+        "mirror", [_client(number, *remote) for number, remote in enumerate(remotes)], self_heal_daemon=heals
+    )
 
 
 def _client(number: int, port: int, subvolume: str) -> Client:

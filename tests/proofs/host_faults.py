@@ -7,6 +7,7 @@ import time
 import traceback
 from itertools import count, cycle
 
+from tests.support.rules import blame_plan
 from tests.support.simulation.mirror_rules import broken_rules
 from volgraph.testing import afr, brick, served, simulate
 from volgraph.testing.simulation.history import violations
@@ -14,17 +15,17 @@ from volgraph.testing.simulation.simulate import code, draw_plan, shrink
 
 
 def sites(first, second, **options):
-    return afr("top", *(served(afr(names, *map(brick, names), **options)) for names in (first, second)))
+    return blame_plan("top", *(served(blame_plan(names, *map(brick, names), **options)) for names in (first, second)))
 
 
 TREES = {
-    "pair": afr("mirror", *map(brick, "ab")),
-    "three": afr("mirror", *map(brick, "abc")),
-    "strict-reads": afr("mirror", *map(brick, "abc"), strict_reads=True),
+    "pair": blame_plan("mirror", *map(brick, "ab")),
+    "three": blame_plan("mirror", *map(brick, "abc")),
+    "strict-reads": blame_plan("mirror", *map(brick, "abc"), strict_reads=True),
     "strict": afr("mirror", *map(brick, "abc"), strict_reads=True, strict_writes=True),
-    "stragglers": afr("mirror", *map(brick, "abc"), strict_reads=True, laggard_timeout=2),
+    "stragglers": blame_plan("mirror", *map(brick, "abc"), strict_reads=True, laggard_timeout=2),
     "linearizable": afr("mirror", *map(brick, "abc"), strict_reads=True, strict_writes=True),
-    "served": served(afr("mirror", *map(brick, "abc"))),
+    "served": served(blame_plan("mirror", *map(brick, "abc"))),
     "served-strict": served(afr("mirror", *map(brick, "abc"), strict_reads=True, strict_writes=True)),
     "sites": sites("ab", "cd"),
     "sites-without-quorum": sites("ab", "cd", quorum="none"),

@@ -10,10 +10,11 @@ import anyio
 import attrs
 
 import volgraph
+from tests.support.rules import blame_mirror
 from volgraph import Translator
 from volgraph.graph import fail, host
 from volgraph.testing.runtime.network import simulated
-from volgraph.translators import Afr, Follow, Memory
+from volgraph.translators import Follow, Memory
 from volgraph.translators.features.follow.target import Target
 from volgraph.translators.storage.memory import MemoryStore
 
@@ -166,7 +167,7 @@ class Site:
     def open(self, disks=None, **options):
         """Open a mirror over these disks, by default the site's own. It heals only on request."""
         bricks = [Memory(name, store=store) for name, store in zip("ab", disks or self.disks, strict=True)]
-        return self.open_over(Afr("mirror", bricks, self_heal_daemon=False), **options)
+        return self.open_over(blame_mirror("mirror", bricks, self_heal_daemon=False), **options)
 
     async def objects(self):
         """Return the contents of every object on the target, by key."""

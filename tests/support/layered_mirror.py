@@ -6,6 +6,7 @@ import anyio
 import attrs
 
 import volgraph
+from tests.support.rules import blame_mirror
 from volgraph.graph import ReplyFuture
 from volgraph.testing import FaultInjector, SimNetwork, simulated
 from volgraph.translators import Afr, Cipher, Client, Memory, Server, Shard, Trash, Unify, WriteBehind
@@ -69,7 +70,7 @@ class LayeredMirror:
             "cipher": lambda: Cipher("top", below, key_file=key),
             "unify": lambda: Unify("top", [Memory("x"), Memory("y")], namespace=self.mirror),
             "plugin": lambda: Halving("top", below),
-            "nested": lambda: Afr("top", below),
+            "nested": lambda: blame_mirror("top", below),
             "server": lambda: Client("top", remote_host="server", remote_port=24007, remote_subvolume="mirror"),
         }
         async with AsyncExitStack() as stack:

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 import pytest
 
 from tests.support.gluster.volfiles import volume
+from tests.support.rules import STRICT
 from volgraph.translators import Afr, Memory, Posix
-from volgraph.translators.cluster.afr import recommended_options
 
 
 @dataclass(frozen=True)
@@ -28,7 +28,7 @@ class MirrorKind:
 
     def options(self, *, over_servers=False):
         """Return the options of the afr, as a spec writes them."""
-        return recommended_options(over_servers=over_servers) if self.is_recommended else {}
+        return dict(STRICT) if self.is_recommended else {}
 
     def of(self, children, name="mirror", **options):
         return (Afr.recommended if self.is_recommended else Afr)(name, children, **options)

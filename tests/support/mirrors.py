@@ -2,18 +2,18 @@
 
 from pathlib import Path
 
+from tests.support.rules import STRICT, blame_mirror
 from volgraph.translators import Afr, Memory, Posix
-from volgraph.translators.cluster.afr import recommended_options
 
 
 def disk_mirror(*directories, name="mirror", **options):
     """Return an afr over one posix brick per directory. Each brick is named after its directory, which must exist."""
-    return Afr(name, [Posix(Path(each).name, directory=str(each)) for each in directories], **options)
+    return blame_mirror(name, [Posix(Path(each).name, directory=str(each)) for each in directories], **options)
 
 
 def memory_mirror(replicas="ab", name="mirror", **options):
     """Return an afr over one memory brick per name in `replicas`."""
-    return Afr(name, [Memory(each) for each in replicas], **options)
+    return blame_mirror(name, [Memory(each) for each in replicas], **options)
 
 
 def mirror_volfile(*directories, name="mirror", options=()):
@@ -37,4 +37,4 @@ def recommended_memory_mirror(replicas="abc", name="mirror", **options):
 
 def recommended_lines(*, over_servers=False):
     """Return the options of the recommended mirror, in the form that `mirror_volfile` takes."""
-    return [f"{key} {value}" for key, value in recommended_options(over_servers=over_servers).items()]
+    return [f"{key} {value}" for key, value in STRICT.items()]

@@ -8,6 +8,7 @@ import anyio
 import pytest
 
 import volgraph
+from tests.support.rules import blame_mirror
 from volgraph import VersionConflictError, testing
 from volgraph.graph import Call, Fd
 from volgraph.translators import Afr, Client, Memory, Server, Trash
@@ -201,7 +202,7 @@ async def check(events, *args):
 
 
 async def partitioned_pair_acknowledges_at_most_one_writer():
-    async with scene(lambda children: Afr("mirror", children), "ab") as made:
+    async with scene(lambda children: blame_mirror("mirror", children), "ab") as made:
         for link in (("one", "b"), ("two", "a")):
             made.network.partition(*link)
             made.network.cut(*link)

@@ -8,6 +8,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from random import Random
 
 import volgraph
+from tests.support.rules import blame_mirror
 from volgraph.graph import Seams
 from volgraph.testing.model.reference import PlainDirectory
 from volgraph.testing.model.rules import LeftOut
@@ -15,7 +16,6 @@ from volgraph.testing.model.runner import Machine, Tally
 from volgraph.testing.model.steps import Plan
 from volgraph.testing.model.subject import StackedDirectory
 from volgraph.translators import (
-    Afr,
     Cipher,
     Client,
     Distribute,
@@ -89,7 +89,7 @@ class Stack:
         if kind == "server":
             return await self._client(name, *children)
         makers = {
-            "afr": lambda: Afr(name, children, self_heal_daemon=False),
+            "afr": lambda: blame_mirror(name, children, self_heal_daemon=False),
             "unify": lambda: Unify(name, children, namespace=self._disk(position + "2"), scheduler="rr"),
             "distribute": lambda: Distribute(name, children),
             "shard": lambda: Shard(name, children, shard_block_size=65536),

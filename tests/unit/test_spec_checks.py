@@ -2,9 +2,10 @@
 
 import pytest
 
+from tests.support.rules import blame_mirror
 from volgraph.graph import Placed, Placement, Translator
 from volgraph.spec_checks import volume_change
-from volgraph.translators import Afr, Cipher, Client, Distribute, Posix, Server, Shard, Trash, Unify
+from volgraph.translators import Cipher, Client, Distribute, Posix, Server, Shard, Trash, Unify
 from volgraph.translators.base import BlockTransform
 
 
@@ -26,7 +27,7 @@ def brick(name, directory=None):
 
 
 def mirror(*children, name="mirror"):
-    return Afr(name, children)
+    return blame_mirror(name, children)
 
 
 def pool(*children):

@@ -3,6 +3,7 @@
 import pytest
 
 import volgraph
+from tests.support.rules import blame_mirror
 from volgraph.graph import Graph, Translator
 from volgraph.spec_checks import nesting_warnings
 from volgraph.translators import Afr, Client, Memory, Server
@@ -44,8 +45,8 @@ def test_site_is_recognized_below_wrappers():
     [
         Afr.recommended("top", clients("127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3")),
         strict("top"),
-        Afr("top", clients("a:1", "a:1", "b:1")),
-        Afr("top", [Afr(name, [Memory(f"{name}1"), Memory(f"{name}2")]) for name in "abc"]),
+        blame_mirror("top", clients("a:1", "a:1", "b:1")),
+        blame_mirror("top", [blame_mirror(name, [Memory(f"{name}1"), Memory(f"{name}2")]) for name in "abc"]),
     ],
     ids=["loopback", "local", "default", "tree of mirrors"],
 )
@@ -54,7 +55,7 @@ def test_other_mirrors_get_no_warning(top):
 
 
 def test_only_the_nearest_default_mirror_above_strict_ones_warns():
-    (warning,) = warnings_of(Afr("top", [Afr("middle", [strict("a"), strict("b")]), Memory("c")]))
+    (warning,) = warnings_of(blame_mirror("top", [blame_mirror("middle", [strict("a"), strict("b")]), Memory("c")]))
 
     assert warning.startswith("volume middle: ")
     assert "(a, b)" in warning
@@ -67,7 +68,7 @@ def test_only_the_nearest_default_mirror_above_strict_ones_warns():
 )
 def test_served_strict_mirror_is_matched_by_port_and_name(export, port, count):
     server = Graph(Server("server", [export], listen_port=port))
-    top = Graph(Afr("top", [Afr("middle", clients("a:1", "b:1")), Memory("c")]))
+    top = Graph(blame_mirror("top", [blame_mirror("middle", clients("a:1", "b:1")), Memory("c")]))
 
     assert [warning.partition(":")[0] for warning in nesting_warnings(top, [server])] == ["volume middle"] * count
 

@@ -27,6 +27,7 @@ from volgraph.graph import (
 )
 from volgraph.graph.admin import Checkable, Following, Healable, SelfHealing, find_all, members_of, mirrors_in
 from volgraph.graph.errors import ABSENT
+from volgraph.graph.graph import written_nodes
 from volgraph.graph.healing import (
     HealCode,
     HealItem,
@@ -82,7 +83,7 @@ def parse_resolution(graph: Graph, rule: str | None, discard: bool = False) -> R
 
 def without_self_heal(graph: Graph) -> Graph:
     """Disable background healing in a graph that has not started, so that a read-only command changes nothing."""
-    for mirror in find_all(graph.nodes, SelfHealing).values():
+    for mirror in find_all(written_nodes(graph.top), SelfHealing).values():  # a site may yet run
         mirror.disable_auto_heal()
     return graph
 

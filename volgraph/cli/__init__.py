@@ -28,7 +28,7 @@ GROUPS = {
         "show": Command("spec", "draw the graph of a spec, or print it in another format"),
         "explain": Command("spec", "list the translator types, or describe one and its options"),
         "rehearse": Command("rehearse", "simulate failures, and show what a spec survives"),
-        "convert": Command("convert", "convert a mirror to or from strict-writes, as its spec says"),
+        "convert": Command("convert", "convert stored mirrors to the strict protocol, or back"),
         "keygen": Command("keygen", "create a key file for encryption"),
         "renew": Command("deploy.renew", "renew a deployment's certificates, or change its servers"),
     },

@@ -1,4 +1,4 @@
-"""convert: change the stored mode of a volume's mirrors to or from `strict-writes`."""
+"""convert: change the stored mode of a volume's mirrors between the strict protocol and the blame rules."""
 
 import argparse
 from functools import partial
@@ -7,7 +7,7 @@ from typing import Any
 import anyio
 
 from volgraph.graph.status import Remedy
-from volgraph.translators.cluster.afr import mirrors_of_bricks, recommended_options
+from volgraph.translators.cluster.afr import mirrors_of_bricks
 from volgraph.volspec.errors import printable
 
 from ..conversion import convert_mirror
@@ -16,15 +16,15 @@ from .heal import progress_shown
 
 
 def register(commands: Any) -> None:
-    recommended = ", ".join(f"`{key} {value}`" for key, value in recommended_options(over_servers=True).items())
     parser = add_command(
         commands,
         "convert",
-        "First stop all clients, and add or remove `option strict-writes on` in the spec. Every replica must be online."
-        " The command scrubs each mirror whose bricks have the other mode, and then converts them in place. If it is"
-        f" interrupted, run it again. The options of the recommended mirror over servers are: {recommended}.",
+        "Each mirror gets the rules that new bricks would get from this spec: one of three or more replicas, or a tree,"
+        " becomes strict, unless it has `option strict-writes off`. First stop all clients. Every replica must be"
+        " online. The command scrubs the mirror, and then converts its bricks in place. If it is interrupted, run it"
+        " again.",
     )
-    parser.add_argument("spec", metavar="SPEC", help="the spec, with the mode that its mirrors should have")
+    parser.add_argument("spec", metavar="SPEC", help="the spec of the volume")
     add_spec_options(parser)
     parser.set_defaults(run=lambda args: run(convert, args))
 
@@ -42,6 +42,8 @@ async def convert(args: argparse.Namespace, is_blank: bool = False) -> int:
         except anyio.get_cancelled_exc_class():
             report(f"interrupted: {mirror.name} may be partly converted", [Remedy("run the command again")])
             raise
-        mode = "strict-writes" if mirror.strict_writes else "the default rules"
-        print(printable(f"{mirror.name} {'now' if changed else 'already'} uses {mode}"))
+        mode = "the strict protocol" if mirror.is_strict else "the blame rules"
+        print(printable(f"{mirror.name} {'now' if changed else 'already'} follows {mode}"))
+        if (downgrade := mirror.downgrade()) is not None:
+            report(downgrade.message, downgrade.remedies)
     return 0

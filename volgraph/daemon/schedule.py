@@ -64,7 +64,7 @@ def advises_scrub(tree: NodeStatus) -> bool:
 
 def follows_advice(node: Translator, mirror: SelfHealing) -> bool:
     """Return whether a mirror is scrubbed when its bricks advise that. Only those of a strict one do."""
-    return isinstance(node, ModeUser) and node.strict_writes and mirror.auto_heal
+    return isinstance(node, ModeUser) and node.is_strict and mirror.auto_heal
 
 
 @define(eq=False)

@@ -15,7 +15,7 @@ from typing import Any
 import attrs
 
 from volgraph.graph import Option, Translator, Types, link, options, options_of
-from volgraph.graph.graph import children_first
+from volgraph.graph.graph import written_children, written_nodes
 from volgraph.graph.linking.registry import installed_name, type_name
 from volgraph.graph.translator import as_node
 from volgraph.volspec import Problem, Spec, SpecError, build
@@ -37,7 +37,8 @@ def to_spec(stack: Translator) -> Spec:
     nodes = all_nodes(as_node(stack))
     plugins: dict[str, type[Translator]] = {}
     volumes = [
-        (node.name, _type(node, plugins), _options(node), [child.name for child in node.children]) for node in nodes
+        (node.name, _type(node, plugins), _options(node), [child.name for child in written_children(node)])
+        for node in nodes
     ]
     spec = build(volumes)
     hint = "a plugin's __init__ must take a name, children and its options as keywords, and store them unchanged"
@@ -54,9 +55,9 @@ def to_spec(stack: Translator) -> Spec:
 
 
 def all_nodes(top: Translator) -> list[Translator]:
-    """Like `children_first`, but include the volumes that a node runs separately, such as a follower's target."""
+    """Like `written_nodes`, but include the volumes that a node runs separately, such as a follower's target."""
     found: dict[Translator, None] = {}
-    for node in children_first(top):
+    for node in written_nodes(top):
         for declared in options_of(type(node)):
             named = getattr(node, declared.field)
             if isinstance(named, Translator) and named not in found:
@@ -97,7 +98,7 @@ def _options(node: Translator) -> dict[str, str]:
 
 
 def _configuration(node: Translator) -> object:
-    return _comparable([node, node.children, [(key, value) for _, key, value in _values(node)]])
+    return _comparable([node, written_children(node), [(key, value) for _, key, value in _values(node)]])
 
 
 def _values(node: Translator) -> Iterator[tuple[Option, str, object]]:

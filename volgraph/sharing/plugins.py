@@ -16,6 +16,7 @@ import attrs
 from attrs import define
 
 from volgraph.graph import Option, Translator, options_of
+from volgraph.graph.graph import written_children
 from volgraph.graph.logs import get_logger
 from volgraph.graph.plugins.class_checks import is_plugin, plugin_classes, signature_of, source_of
 
@@ -174,7 +175,8 @@ def _arguments(node: Translator) -> dict[str, object]:
 
 
 def _are_children(value: object, node: Translator) -> bool:
-    return isinstance(value, list | tuple) and bool(value) and list(map(id, value)) == list(map(id, node.children))
+    children = list(map(id, written_children(node)))
+    return isinstance(value, list | tuple) and bool(value) and list(map(id, value)) == children
 
 
 def _setting(value: object) -> Setting:

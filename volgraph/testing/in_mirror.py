@@ -21,6 +21,7 @@ import anyio
 import attrs
 
 from volgraph.graph import Graph
+from volgraph.restart import rebuilt
 from volgraph.volume import Volume
 
 from . import _options
@@ -52,7 +53,6 @@ from .positions import (
     Subject,
 )
 from .replicators import Replicators, with_left_out
-from .restart import rebuilt
 from .runtime.loop import run
 from .runtime.network import SimNetwork, simulated, without_groups
 from .simulation.cluster import server_of

@@ -8,10 +8,10 @@ from typing import Any, NamedTuple
 import attrs
 
 from volgraph.graph import Capability, Translator, all_capabilities, children_first, misplaced_nodes
+from volgraph.restart import rebuilt
 from volgraph.translators import Afr, Cipher, Follow, Memory, Trash, Unify
 
 from ._common import Brick, made_by, stack_of
-from .restart import rebuilt
 from .simulation.cluster import to_brick
 from .sweeps.injection import FaultInjector
 

@@ -19,10 +19,11 @@ import volgraph
 from tests.support.cases import soak_except
 from tests.support.follow import NEVER
 from tests.support.mirror_kinds import DEFAULT, RECOMMENDED
+from tests.support.rules import blame_mirror
 from tests.support.waiting import until
 from volgraph.graph import FOPS
 from volgraph.graph.status.tree import node_as_json, node_from_json
-from volgraph.translators import Afr, Distribute, Follow, Memory, Trash, Unify
+from volgraph.translators import Distribute, Follow, Memory, Trash, Unify
 from volgraph.translators.cluster.afr.default.heal import batch
 from volgraph.translators.cluster.afr.strict import batches as strict_batches
 from volgraph.translators.cluster.unify import backlog
@@ -53,7 +54,7 @@ async def fill_tree(directories, files, vol):
 
 
 def mirror(*stores):
-    return Afr(
+    return blame_mirror(
         "m", [Memory(name, store=store) for name, store in zip("ab", stores, strict=True)], self_heal_daemon=False
     )
 

@@ -11,6 +11,7 @@ import pytest
 import volgraph
 from tests.support.cluster.bench import FaultyLink
 from tests.support.mirror_kinds import MirrorKind, on_both_kinds
+from tests.support.rules import blame_mirror
 from tests.support.waiting import HANG_SECONDS, until
 from volgraph.graph import Graph, State
 from volgraph.translators import Afr, Memory, Posix
@@ -42,7 +43,7 @@ async def test_each_replica_state_change_logs_one_line(caplog: pytest.LogCapture
 async def test_first_connection_is_logged_as_online_not_back_online(caplog: pytest.LogCaptureFixture) -> None:
     a, b = (FaultyLink(name, (Memory(f"{name}-disk"),)) for name in "ab")
     b.reachable = False
-    async with Graph(Afr("mirror", (a, b))) as graph:
+    async with Graph(blame_mirror("mirror", (a, b))) as graph:
         await graph.heard_from_all(HANG_SECONDS)
         b.come_up()
         await until(lambda: caplog.messages)
@@ -67,7 +68,7 @@ async def test_health_of_mirror_names_its_quarantined_replicas(tmp_path: Path) -
 
 async def test_enotconn_names_the_nodes_that_are_down() -> None:
     a, b = (FaultyLink(name, (Memory(f"{name}-disk"),)) for name in "ab")
-    top = Afr("mirror", (a, b), quorum_type="fixed", quorum_count=2)
+    top = blame_mirror("mirror", (a, b), quorum_type="fixed", quorum_count=2)
     async with volgraph.open(top) as vol, await vol.open("/f", "w") as file:
         b.go_down()
         for call in (vol.read_bytes("/f"), vol.mkdir("/d"), file.write(b"x")):
@@ -141,14 +142,14 @@ async def test_client_never_falls_back_from_newer_to_stale_disk(tmp_path, writte
 
     for name in "ab":
         (tmp_path / name).mkdir()
-    async with volgraph.open(Afr("mirror", earlier := disks())) as vol:
+    async with volgraph.open(blame_mirror("mirror", earlier := disks())) as vol:
         await vol.write_bytes("/f", b"first")
         await vol.fsync("/")
         await take_offline(earlier[1])
         if written:
             await vol.write_bytes("/f", b"second")
     a, b = disks()
-    async with volgraph.open(Afr("mirror", [a, b])) as vol:
+    async with volgraph.open(blame_mirror("mirror", [a, b])) as vol:
         seen = await vol.read_bytes("/f")
         await anyio.wait_all_tasks_blocked()
         await take_offline(a)
@@ -167,7 +168,7 @@ async def test_heal_of_down_mirror_fails_and_names_newer_replica(tmp_path: Path)
     a, b = disks = [Posix(name, directory=str(tmp_path / name)) for name in "ab"]
     for name in "ab":
         (tmp_path / name).mkdir()
-    async with volgraph.open(Afr("mirror", disks)) as vol:
+    async with volgraph.open(blame_mirror("mirror", disks)) as vol:
         await take_offline(b)
         await vol.write_bytes("/f", b"new")
         await take_offline(a)

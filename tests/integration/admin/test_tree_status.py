@@ -3,6 +3,7 @@
 import pytest
 
 from tests.support.cluster.served_tree import served_tree
+from tests.support.rules import blame_mirror
 from tests.support.status import findings
 from volgraph import NodeStatus
 from volgraph.admin.health import judge
@@ -10,7 +11,6 @@ from volgraph.graph.healing import HealProgress
 from volgraph.graph.status import Impact, Problem, SpecWords
 from volgraph.graph.status.probe import probe, status_of
 from volgraph.graph.transparency import look_through
-from volgraph.translators import Afr
 
 HEALING = {"progress": HealProgress(14, 100), "pending": 86}
 
@@ -43,7 +43,7 @@ async def test_new_client_counts_the_leaves_of_an_unreachable_subtree():
         await tree.vol.heal()
         assert (await tree.vol.health()).replicas == (4, 4)
         tree.network.partition("other", "n1")
-        await tree.open(Afr("n", [tree.client("n0"), tree.client("n1")]), "other")
+        await tree.open(blame_mirror("n", [tree.client("n0"), tree.client("n1")]), "other")
         assert (await tree.vol.health()).as_json()["replicas"] == {"good": 2, "total": 4}
 
 

@@ -10,7 +10,8 @@ import pytest
 
 import volgraph
 from tests.support.commands import command
-from volgraph.translators import Afr, Cipher, Client, Memory, Server
+from tests.support.rules import blame_mirror
+from volgraph.translators import Cipher, Client, Memory, Server
 from volgraph.translators.base import Files
 from volgraph.translators.common.encryption import read_secret
 
@@ -123,7 +124,7 @@ async def test_scrub_repairs_truncated_encrypted_remote_replica(key, side):
     async with volgraph.open(server):
         far = Client("far", remote_host="127.0.0.1", remote_port=server.port, remote_subvolume=export.name)
         replica = encrypted(far, "client")
-        async with volgraph.open(Afr("mirror", [Memory("near"), replica]), wait=60) as vol:
+        async with volgraph.open(blame_mirror("mirror", [Memory("near"), replica]), wait=60) as vol:
             await vol.write_bytes("/f", data)
             await vol.fsync("/f")
             await Files(brick).truncate("/f", 5000)

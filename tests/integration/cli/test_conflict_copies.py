@@ -13,6 +13,7 @@ import pytest
 import volgraph
 from tests.support.commands import command
 from tests.support.mirrors import disk_mirror, memory_mirror, mirror_volfile
+from tests.support.rules import blame_mirror
 from volgraph import Volume
 from volgraph.admin import admin_of
 from volgraph.admin.health import judge
@@ -155,7 +156,7 @@ async def test_conflict_copy_is_recorded_before_its_rename(tmp_path: Path, anyio
     for name in "ab":
         put(tmp_path / name / "trip/x.jpg", f"edited on {name}")
     bricks = [Recorder(f"watch-{name}", [Posix(name, directory=str(tmp_path / name))]) for name in "ab"]
-    async with volgraph.open(Afr("mirror", bricks, self_heal_daemon=False)) as vol:
+    async with volgraph.open(blame_mirror("mirror", bricks, self_heal_daemon=False)) as vol:
         await vol.heal(verify=True)
         await vol.heal(resolve="source=watch-a")
 
@@ -171,7 +172,7 @@ async def test_status_counts_conflict_copies_without_listing_directories(disks: 
             return await self.child.opendir(call, loc, fd)
 
     bricks = [Recorder(name, [Posix(f"{name}-disk", directory=str(disks / name))]) for name in "ab"]
-    async with volgraph.open(Afr("mirror", bricks, self_heal_daemon=False)) as vol:
+    async with volgraph.open(blame_mirror("mirror", bricks, self_heal_daemon=False)) as vol:
         trip, other = [(await vol._find(path, follow=False)).gfid for path in ("/trip", "/other")]
         opened.clear()
         summary = (await vol.health("m.vol")).sentence
@@ -225,7 +226,7 @@ async def test_heal_succeeds_when_replica_cannot_store_conflict_copy_list(tmp_pa
         put(tmp_path / name / "trip/x.jpg", f"edited on {name}")
     disks = [Posix(name, directory=str(tmp_path / name)) for name in "ab"]
     async with volgraph.open(
-        Afr("mirror", [disks[0], RefusesConflictList("full", [disks[1]])], self_heal_daemon=False)
+        blame_mirror("mirror", [disks[0], RefusesConflictList("full", [disks[1]])], self_heal_daemon=False)
     ) as vol:
         await vol.heal(verify=True)
         report = await vol.heal(resolve="source=a")

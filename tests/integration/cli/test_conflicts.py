@@ -10,9 +10,10 @@ import pytest
 
 import volgraph
 from tests.support.mirrors import disk_mirror
+from tests.support.rules import blame_mirror
 from tests.support.status import health_of
 from volgraph import HealItem, HealReport, Volume
-from volgraph.translators import Afr, Memory
+from volgraph.translators import Memory
 
 pytestmark = pytest.mark.anyio
 
@@ -291,7 +292,7 @@ async def test_progress_callback_error_aborts_heal_and_propagates(error: Excepti
         raise error
 
     a, b = Memory("a"), Memory("b")
-    async with volgraph.open(Afr("mirror", (a, b), self_heal_daemon=False)) as vol:
+    async with volgraph.open(blame_mirror("mirror", (a, b), self_heal_daemon=False)) as vol:
         b.crash()
         await vol.write_bytes("/missed", b"by b")
         b.restart()

@@ -21,9 +21,9 @@ from tests.support.commands import VOLGRAPH, command, shell_environment
 from tests.support.docs import code_blocks
 from tests.support.init import fill, refused, remote, snapshot, succeeds
 from tests.support.paths import ROOT
+from tests.support.rules import STRICT
 from volgraph.admin.health import Health
 from volgraph.cli.deploy import layout, units
-from volgraph.translators.cluster.afr import recommended_options
 
 THREE = ("a:/srv/x", "b:/srv/x", "c:/srv/x")
 STRICT_TREE = ("d:/x", "e:/x", "--tree", "--recommended")
@@ -56,10 +56,10 @@ def holders(pattern):
 @pytest.mark.parametrize(
     ("members", "rules", "keepers", "may_split"),
     [
-        (THREE, set(recommended_options(over_servers=True)), [*"abc"], False),
+        (THREE, set(dict(STRICT)), [*"abc"], False),
         ((*THREE[:2], "--trash", "--offsite", "far:/x"), {"wait-for-peer"}, [*"ab"], True),
         ((*THREE, "d:/x", "--tree"), set(), [*"abcd"], True),
-        ((*THREE, *STRICT_TREE), set(recommended_options(over_servers=True)), [*"abcde"], False),
+        ((*THREE, *STRICT_TREE), set(dict(STRICT)), [*"abcde"], False),
         ((*THREE, "here"), set(), ["client"], False),
         ((*THREE, "here", "--strict"), {"strict-writes"}, ["client"], False),
     ],

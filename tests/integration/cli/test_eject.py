@@ -11,11 +11,12 @@ import volgraph
 from tests.support.commands import command
 from tests.support.mirror_kinds import MirrorKind, on_both_kinds, on_recommended
 from tests.support.mirrors import memory_mirror
+from tests.support.rules import blame_mirror
 from tests.support.sharing.client_processes import client_process, write_mirror_spec
 from tests.support.waiting import wait_until
 from volgraph.admin import admin_of
 from volgraph.graph import Graph
-from volgraph.translators import Afr, Posix
+from volgraph.translators import Posix
 
 pytestmark = pytest.mark.anyio
 
@@ -46,7 +47,7 @@ async def test_eject_refuses_last_up_to_date_replica(tmp_path: Path) -> None:
     a, b = (Posix(name, directory=str(tmp_path / name)) for name in "ab")
     for name in "ab":
         (tmp_path / name).mkdir()
-    mirror = Afr("mirror", [a, b], self_heal_daemon=False)
+    mirror = blame_mirror("mirror", [a, b], self_heal_daemon=False)
     async with volgraph.open(mirror) as vol:
         await admin_of(vol.graph).eject("a")
         with pytest.raises(OSError, match="mirror needs b") as refused:

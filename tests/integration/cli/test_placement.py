@@ -7,6 +7,7 @@ from random import Random
 import pytest
 
 import volgraph
+from tests.support.rules import blame_mirror
 from volgraph.graph import misplaced_nodes
 from volgraph.translators import Afr, Follow, Posix, Shard, Unify
 
@@ -47,7 +48,7 @@ def assert_healthy_with_files(run, path):
 
 
 def test_hinted_copy_moves_files_out_of_misplaced_shard(run):
-    create("old.vol", Afr("mirror", [shard("left", brick("a")), brick("b")]))
+    create("old.vol", blame_mirror("mirror", [shard("left", brick("a")), brick("b")]))
     findings = json.loads(run("status", "--format", "json", "old.vol")[1])["findings"]
     (finding,) = [each for each in findings if each["code"] == "misplaced"]
 
@@ -62,7 +63,7 @@ def test_hinted_copy_moves_files_out_of_misplaced_shard(run):
 
 
 ABOVE = {
-    "afr": lambda child: Afr("mirror", [child, brick("b")]),
+    "afr": lambda child: blame_mirror("mirror", [child, brick("b")]),
     "unify": lambda child: Unify("pool", [child, brick("b")], namespace=brick("names")),
     "shard": lambda child: shard("blocks", child),
 }

@@ -8,16 +8,17 @@ import pytest
 import volgraph
 from tests.support.commands import command
 from tests.support.mirror_kinds import on_both_kinds
+from tests.support.rules import blame_mirror
 from volgraph.cli import heal_wait
 from volgraph.graph import Graph
 from volgraph.graph.status.tree import below_filters
-from volgraph.translators import Afr, Client, Memory, Server
+from volgraph.translators import Client, Memory, Server
 
 pytestmark = pytest.mark.anyio
 
 
 def mirror(names, **options):
-    return Afr("mirror", [Memory(name) for name in names], **options)
+    return blame_mirror("mirror", [Memory(name) for name in names], **options)
 
 
 def serving(*exports):
@@ -62,7 +63,7 @@ async def test_replicas_of_one_server_stop_together(mirror_kind):
 
 async def test_warnings_cover_nested_and_served_mirrors():
     async with serving(mirror("xy", quorum_type="auto")) as server:
-        tree = await tree_of(Afr("outer", [mirror("ab", quorum_type="auto"), client("far", server, "mirror")]))
+        tree = await tree_of(blame_mirror("outer", [mirror("ab", quorum_type="auto"), client("far", server, "mirror")]))
     assert list(map(named, heal_wait.stop_warnings(tree))) == ["a", "x"]
 
 

@@ -20,6 +20,7 @@ import volgraph
 from tests.support.commands import Runner, run_printed, runner
 from tests.support.mirror_kinds import on_both_kinds, on_recommended
 from tests.support.mirrors import disk_mirror
+from tests.support.rules import blame_mirror
 from tests.support.status import commands, findings, printed_commands
 from tests.support.waiting import HANG_SECONDS
 from volgraph import Health, NodeStatus, Volume
@@ -30,7 +31,7 @@ from volgraph.graph.status import Code, Problem
 from volgraph.graph.status.tree import row_text
 from volgraph.graph.xdata import SUSPECT_KEY
 from volgraph.text import SpecWords, human
-from volgraph.translators import Afr, Memory, Posix
+from volgraph.translators import Memory, Posix
 
 NEW = "new mirror"
 
@@ -218,7 +219,7 @@ async def test_probe_reports_brick_flags_from_diagnose_and_lookup_xdata(anyio_ba
         reply.value.xdata = {SUSPECT_KEY: 1}
         return reply
 
-    async with volgraph.open(Afr("mirror", (near, far))) as vol:
+    async with volgraph.open(blame_mirror("mirror", (near, far))) as vol:
         far.lookup = lookup  # type: ignore[method-assign, assignment]
         before = vol.status()
         probed = await vol.probe()
@@ -238,7 +239,7 @@ async def test_silent_brick_does_not_block_probe_of_others(anyio_backend: str, m
     async def never(*args: Any) -> None:
         await anyio.sleep_forever()
 
-    async with volgraph.open(Afr("mirror", (slow, quick))) as vol:
+    async with volgraph.open(blame_mirror("mirror", (slow, quick))) as vol:
         slow.lookup = never  # type: ignore[method-assign, assignment]
         with anyio.fail_after(HANG_SECONDS):
             probed = await vol.probe()

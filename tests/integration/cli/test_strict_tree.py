@@ -14,9 +14,9 @@ from tests.support.commands import command, run_printed, shell_words
 from tests.support.docs import FENCE, section
 from tests.support.init import FILES, files_in, fill, refused, remote, serving, succeeds
 from tests.support.reloading import COMMAND, Writer, apply_diff, edit, service
+from tests.support.rules import STRICT
 from tests.support.waiting import wait_until
 from volgraph.translators import Afr, Memory, Server
-from volgraph.translators.cluster.afr import recommended_options
 
 TREE = "--tree", "--recommended"
 LEAVES = "east1", "east2", "west1", "west2", "north1", "north2"
@@ -58,7 +58,7 @@ def offline_leaves():
 def test_sites_are_minorities_or_init_warns(hosts, site_servers, warnings):
     done = command("init", *TREE, "--dry-run", "m.vol", *(f"{host}:/disk{n}" for n, host in enumerate(hosts)))
 
-    assert volgraph.parse(done.stdout).volumes["mirror"].option_map == recommended_options(over_servers=True)
+    assert volgraph.parse(done.stdout).volumes["mirror"].option_map == dict(STRICT)
     servers = servers_in(done.stdout)
     assert [servers[name] for name in sorted(servers)] == [f"{host}:24007" for host in site_servers]
     assert done.stderr.count("volgraph: warning: ") == warnings

@@ -17,6 +17,7 @@ from tests.support.cases import nightly
 from tests.support.daemon.kept_mirror import PLAN, MirrorClient, ServedMirror, served_mirror
 from tests.support.mirror_kinds import DEFAULT, RECOMMENDED, MirrorKind, on_both_kinds, on_recommended
 from tests.support.mirrors import disk_mirror
+from tests.support.rules import blame_mirror
 from tests.support.status import health_of
 from tests.support.waiting import HANG_SECONDS, until
 from volgraph import Graph, Volume
@@ -250,7 +251,7 @@ async def test_disk_loss_is_logged_once_by_mirror_and_brick(tmp_path: Path, caps
         (tmp_path / name).mkdir()
     a, b = (Posix(name, directory=str(tmp_path / name)) for name in "ab")
     with logging_to_stderr("warning"):
-        async with volgraph.open(Afr("mirror", [a, b])):
+        async with volgraph.open(blame_mirror("mirror", [a, b])):
             b.go_down("gone")
         logging.getLogger("volgraph.posix").warning("a is down: gone")
     lines = [line.partition("WARNING ")[2] for line in capsys.readouterr().err.splitlines()]
@@ -313,7 +314,7 @@ async def test_stray_file_in_mirrored_pool_emits_adopt_hint(tmp_path: Path, capl
     bricks = {name: Posix(name, directory=str(tmp_path / name)) for name in ("a", "b", "c", "names")}
     for name in bricks:
         (tmp_path / name).mkdir()
-    mirror = Afr("twice", [bricks["a"], bricks["b"]])
+    mirror = blame_mirror("twice", [bricks["a"], bricks["b"]])
     pool = Unify("pool", [mirror, bricks["c"]], namespace=bricks["names"])
     with caplog.at_level(logging.INFO, "volgraph"):
         async with Graph(pool) as graph, kept(graph, PLAN):

@@ -10,12 +10,13 @@ import pytest
 
 import volgraph
 from tests.support.follow import NEVER, Site, contents_of, new_disks, tree_of
+from tests.support.rules import blame_mirror
 from tests.support.small_s3 import SmallS3
 from volgraph import Translator
 from volgraph.admin.health import Health
 from volgraph.graph import fail
 from volgraph.testing.runtime.network import simulated
-from volgraph.translators import Afr, Cipher, Follow, Memory, Trash
+from volgraph.translators import Cipher, Follow, Memory, Trash
 from volgraph.translators.common.encryption import new_key_file
 from volgraph.translators.features.follow import sender, store
 from volgraph.translators.features.follow.target import Archived, KeyRefused
@@ -610,7 +611,7 @@ def test_cipher_below_an_unencrypted_copy_is_a_warning(key_file):
 
 @virtual_time
 async def test_misplaced_node_of_a_target_is_reported():
-    top = Follow("offsite", [Memory("m")], target=Afr("far", [Trash("trash", [Memory("a")]), Memory("b")]))
+    top = Follow("offsite", [Memory("m")], target=blame_mirror("far", [Trash("trash", [Memory("a")]), Memory("b")]))
 
     assert len(top.warnings()) == 1
     async with volgraph.open(top, seams=simulated(1)) as volume:

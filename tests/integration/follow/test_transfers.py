@@ -12,10 +12,11 @@ from tests.support.follow import NEVER
 from tests.support.protocol import fixed_latency
 from tests.support.protocol.fixed_latency import FixedLatencyNetwork
 from tests.support.protocol.round_trips import count_round_trips
+from tests.support.rules import blame_mirror
 from volgraph import Graph, Translator
 from volgraph.graph import fail
 from volgraph.testing.runtime.network import simulated
-from volgraph.translators import Afr, Client, Follow, Memory, Posix, Server
+from volgraph.translators import Client, Follow, Memory, Posix, Server
 from volgraph.translators.features.follow.target import PIECE_BYTES
 
 pytestmark = pytest.mark.anyio
@@ -96,7 +97,7 @@ async def test_round_to_three_local_replicas_works_within_1024_open_files(tmp_pa
     request.addfinalizer(lambda: resource.setrlimit(resource.RLIMIT_NOFILE, limits))
     for name in "abc":
         (tmp_path / name).mkdir()
-    target = Afr("far", [Posix(name, directory=tmp_path / name, io_mode=io_mode) for name in "abc"])
+    target = blame_mirror("far", [Posix(name, directory=tmp_path / name, io_mode=io_mode) for name in "abc"])
     async with volgraph.open(Follow("offsite", [Memory("m")], target=target, delay=NEVER)) as vol:
         await write_small_files(vol, 600)
         await vol.heal()

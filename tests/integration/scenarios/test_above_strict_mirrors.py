@@ -9,6 +9,7 @@ import anyio
 import pytest
 
 import volgraph
+from tests.support.rules import blame_mirror
 from tests.support.stack_matrix import assert_heals
 from tests.support.strict_stacks import set_offline, strict_mirror
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc
@@ -217,7 +218,7 @@ async def test_edit_on_any_replica_is_not_reported_as_unchanged(replica):
 @pytest.mark.parametrize("crashed", [1, 2, 3])
 async def test_outer_mirror_repairs_strict_child_after_power_loss(crashed):
     inner, other = new_mirror(), Memory("other")
-    async with volgraph.open(Afr("outer", [inner, other], self_heal_daemon=False)) as vol:
+    async with volgraph.open(blame_mirror("outer", [inner, other], self_heal_daemon=False)) as vol:
         await vol.mkdir("d")
         await vol.write_bytes("d/f", DATA)
         await anyio.sleep(5)

@@ -15,13 +15,14 @@ import volgraph
 from tests.support.commands import command
 from tests.support.gluster.volfiles import volume
 from tests.support.mirror_kinds import on_both_kinds, on_recommended
+from tests.support.rules import blame_mirror
 from tests.support.status import commands, outcome, printed_commands, status
 from volgraph.admin import admin_of
 from volgraph.graph import ROOT_GFID, Graph, Seams, Translator
 from volgraph.graph.graph import exported_volume
 from volgraph.graph.helpers import subscribe_changes
 from volgraph.testing import SimNetwork
-from volgraph.translators import Afr, Client, Memory, Server
+from volgraph.translators import Client, Memory, Server
 from volgraph.translators.base import Files
 
 
@@ -178,7 +179,7 @@ def test_layers_do_not_affect_conversion(mirror_kind, tmp_path):
 
 def test_brick_that_is_exported_through_a_layer_is_part_of_its_mirror():
     brick = Memory("a")
-    mirror = Empty("top", [Afr("mirror", [brick, Memory("b")])])
+    mirror = Empty("top", [blame_mirror("mirror", [brick, Memory("b")])])
 
     assert exported_volume(Server("server", [Empty("export", [brick]), mirror])) is mirror
 
@@ -196,7 +197,7 @@ async def test_subscriber_of_a_brick_hears_of_changes_that_pass_layers():
 @pytest.mark.anyio
 async def test_subscriber_of_an_exported_layer_hears_of_changes_by_the_mirror():
     export, events = Empty("export", [Memory("a")]), []
-    server = Server("server", [export, Afr("mirror", [export.child, Memory("b")])], listen_port=1)
+    server = Server("server", [export, blame_mirror("mirror", [export.child, Memory("b")])], listen_port=1)
     async with Graph(server, Seams(network=SimNetwork(seed=1).at("server"))) as graph:
         await graph.heard_from_all(10)
         subscribe_changes(export, events.append)
@@ -208,7 +209,7 @@ async def test_subscriber_of_an_exported_layer_hears_of_changes_by_the_mirror():
 @pytest.mark.anyio
 async def test_mirror_hears_of_changes_by_a_client_of_its_exported_brick():
     network, brick, events = SimNetwork(seed=1, delay=(0.0, 0.0)), Memory("a"), []
-    mirror = Afr("mirror", [brick, Memory("b")], self_heal_daemon=False)
+    mirror = blame_mirror("mirror", [brick, Memory("b")], self_heal_daemon=False)
     server = Server("server", [Empty("export", [brick]), mirror], listen_port=1, auth={"export": "*"})
     client = Client("far", remote_host="server", remote_port=1, remote_subvolume="export")
     async with (

@@ -10,6 +10,7 @@ import pytest
 
 from tests.proofs.mutants.clients import mirror_clients
 from tests.support.cluster.bench import Bench, afr_of, mirror
+from tests.support.rules import blame_plan
 from volgraph.graph import (
     ROOT_GFID,
     Call,
@@ -24,7 +25,7 @@ from volgraph.graph import (
 )
 from volgraph.graph.xdata import OUT_OF_BAND
 from volgraph.testing.runtime.loop import run
-from volgraph.testing.simulation.plan import Do, Fault, Go, Step, afr, brick
+from volgraph.testing.simulation.plan import Do, Fault, Go, Step, brick
 from volgraph.testing.simulation.simulate import simulate
 
 in_both_loops = pytest.mark.anyio
@@ -319,7 +320,9 @@ async def test_afr_state_follows_loss_and_return_of_quorum() -> None:
 
 @pytest.mark.parametrize("copies", [2, 3])
 def test_killed_server_does_not_stall_writes(copies: int) -> None:
-    tree = afr("mirror", *(brick(f"b{number}") for number in range(copies)), quorum="auto" if copies == 3 else "none")
+    tree = blame_plan(
+        "mirror", *(brick(f"b{number}") for number in range(copies)), quorum="auto" if copies == 3 else "none"
+    )
     steps = [Step(0.0, Do.CREATE, b"x"), *(Step(1.0, Do.WRITE, b"x", number % 3) for number in range(10))]
     history = simulate(tree, [steps], [Fault(5.5, Go.KILL, "b1")], seed=3)
 

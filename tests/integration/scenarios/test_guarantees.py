@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 
 from tests.proofs.mutants.clients import MirrorClient, mirror_clients
+from tests.support.rules import blame_mirror
 from volgraph.graph import Fd, Translator, link
 from volgraph.testing.runtime.loop import run
 from volgraph.testing.sweeps.invariants import Majority
 from volgraph.testing.sweeps.operations import CREATE, WRITEV
 from volgraph.testing.sweeps.sweep import sweep
-from volgraph.translators.cluster.afr import Afr
 from volgraph.volspec import parse
 
 TWO: dict[str, Any] = {"copies": 2, "quorum_type": "none"}
@@ -110,7 +110,7 @@ def assert_acked_writes_survive(copies: int, quorum: Callable[[Collection[int]],
     """Assert that every quorum of replicas returns the acknowledged data, with a fault at any step."""
 
     def replicate(children: Sequence[Translator]) -> Translator:
-        return Afr("mirror", children, self_heal_daemon=False, **options)
+        return blame_mirror("mirror", children, self_heal_daemon=False, **options)
 
     for operation in (WRITEV, CREATE):
         report = sweep(

@@ -5,10 +5,10 @@ import pytest
 import volgraph
 from tests.support.cluster.served_tree import served_tree
 from tests.support.models.out_of_band import tree as tree_on_disk
+from tests.support.rules import blame_mirror
 from tests.support.scenarios.serving import ServerProcess, client
 from tests.support.waiting import until
 from volgraph.testing import run
-from volgraph.translators import Afr
 
 AFTER_THE_CHANGES = {"written": b"new", "created": b"created", "new": "directory", "new/moved": b"moved"}
 
@@ -37,7 +37,7 @@ async def test_killed_server_is_healed_after_its_restart(tmp_path):
         brick.mkdir()
 
     with ServerProcess.brick(bricks[0]) as a, ServerProcess.brick(bricks[1]) as b:
-        top = Afr("mirror", [client("a", a), client("b", b)], self_heal_daemon=False)
+        top = blame_mirror("mirror", [client("a", a), client("b", b)], self_heal_daemon=False)
         async with volgraph.open(top, wait=60) as vol:
             await until(lambda: len(top.replicas.up) == 2, "both replicas")
             await fill(vol)

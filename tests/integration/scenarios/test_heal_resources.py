@@ -10,9 +10,10 @@ import sys
 import pytest
 
 import volgraph
+from tests.support.rules import blame_mirror
 from tests.support.scenarios.serving import ServerProcess, mirror_of
 from tests.support.waiting import HANG_SECONDS
-from volgraph.translators import Afr, Posix
+from volgraph.translators import Posix
 
 pytestmark = pytest.mark.anyio
 
@@ -63,7 +64,7 @@ async def test_nested_mirror_heals_small_files_with_few_calls(tmp_path):
 
     def stack():
         a, b, c = (Posix(name, directory=str(tmp_path / name)) for name in "abc")
-        return Afr("top", [Afr("pair", [a, b], self_heal_daemon=False), c], self_heal_daemon=False)
+        return blame_mirror("top", [blame_mirror("pair", [a, b], self_heal_daemon=False), c], self_heal_daemon=False)
 
     for name in "abc":
         (tmp_path / name).mkdir()

@@ -6,8 +6,8 @@ import pytest
 from benchmarks.healers import RULES, cost_of_return, costs_of_outage, site
 from benchmarks.simulation import client_of, simulate
 from tests.support.cases import nightly
+from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc
-from volgraph.translators import Afr
 from volgraph.translators.cluster.afr.mirror.heal.service import CACHED_MIN, TURN_POLL_SECONDS
 from volgraph.translators.cluster.afr.mirror.heal.turns import HANDOVER_PAUSES, LEASE_SECONDS
 from volgraph.translators.cluster.afr.strict import heal_run
@@ -74,7 +74,7 @@ def test_costs_of_an_outage_do_not_grow_with_the_backlog(rules):
 def test_outer_mirror_ignores_the_backlog_of_an_inner_one(rules, monkeypatch):
     inner = RULES[rules]
     monkeypatch.setitem(
-        RULES, rules, lambda name, _: Afr(name, [inner("in", [*map(client_of, "abc")]), client_of("d")])
+        RULES, rules, lambda name, _: blame_mirror(name, [inner("in", [*map(client_of, "abc")]), client_of("d")])
     )
 
     async def cost(files):

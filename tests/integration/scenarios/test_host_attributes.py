@@ -9,6 +9,7 @@ from tempfile import TemporaryDirectory
 import pytest
 
 import volgraph
+from tests.support.rules import blame_mirror
 from tests.support.storage.bricks import AS_ROOT
 from tests.support.storage.unprivileged import IN_MEMORY
 from volgraph.translators import Afr, Posix, Unify
@@ -27,11 +28,11 @@ def recommended(*bricks):
 
 
 def default(*bricks):
-    return Afr("mirror", bricks)
+    return blame_mirror("mirror", bricks)
 
 
 def nested(a, b, c):
-    return Afr("mirror", [a, Afr("inner", [b, c])])
+    return blame_mirror("mirror", [a, blame_mirror("inner", [b, c])])
 
 
 on_both_protocols = pytest.mark.parametrize("stack", [recommended, default])

@@ -10,6 +10,7 @@ import pytest
 
 import volgraph
 from tests.support.cases import nightly, soak
+from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, Call, Loc, fail
 from volgraph.graph.status import Code
 from volgraph.graph.xdata import LOST_KEY
@@ -53,7 +54,7 @@ def opened(layers):
             elif layer == "follow":
                 node = Follow("offsite", [node], target=brick("copy"), delay=600)
             else:
-                node = Afr("mirror", [brick("near"), node], self_heal_daemon=False)
+                node = blame_mirror("mirror", [brick("near"), node], self_heal_daemon=False)
         with volgraph.open_sync(node) as vol:
             yield vol
 

@@ -13,10 +13,11 @@ import pytest
 
 import volgraph
 from tests.support.cases import soak_except
+from tests.support.rules import blame_mirror
 from volgraph.command import main
 from volgraph.graph import ROOT_GFID, Call, Loc, fail
 from volgraph.graph.xdata import LOST_KEY
-from volgraph.translators import Afr, Client, Posix, Server, Unify
+from volgraph.translators import Client, Posix, Server, Unify
 from volgraph.translators.cluster.unify import entry_ops
 
 
@@ -45,7 +46,7 @@ class Site:
                 server = Server("s", [node], bind_address="127.0.0.1", listen_port=0, auth={node.name: "127.0.0.1"})
                 stack.enter_context(volgraph.open_sync(server))
                 node = Client("far", remote_host=f"127.0.0.1:{server.port}", remote_subvolume=node.name)
-            mirror = Afr("mirror", [node, *map(brick, self.others)], self_heal_daemon=False)
+            mirror = blame_mirror("mirror", [node, *map(brick, self.others)], self_heal_daemon=False)
             Path("mirror.vol").write_text(volgraph.to_spec(mirror).to_vol())
             yield "mirror.vol"
 

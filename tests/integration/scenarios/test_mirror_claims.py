@@ -12,6 +12,7 @@ import pytest
 
 import volgraph
 from tests.support.mirrors import disk_mirror
+from tests.support.rules import blame_mirror
 from tests.support.scenarios.brick_contents import contents, differences
 from tests.support.scenarios.serving import ServerProcess, client, client_mirror, until_state
 from tests.support.status import health_of
@@ -81,7 +82,7 @@ def assert_bricks_equal(*bricks: Path) -> None:
 async def test_killed_server_delays_no_write(serve: Serve, tmp_path: Path) -> None:
     """The client fails over by itself: there is no shared address, no heartbeat, and nothing to take over."""
     one, two = serve("one"), serve("two")
-    mirror = Afr("mirror", [client("c1", one, timeout=NEVER), client("c2", two)])
+    mirror = blame_mirror("mirror", [client("c1", one, timeout=NEVER), client("c2", two)])
     async with volgraph.open(mirror) as volume, volume.open("/f", "wb") as file:
         with anyio.fail_after(HANG_SECONDS):
             for number in range(60):
@@ -98,7 +99,7 @@ async def test_killed_server_delays_no_write(serve: Serve, tmp_path: Path) -> No
 
 async def test_silent_server_delays_one_write_by_timeout(serve: Serve, tmp_path: Path) -> None:
     one, two = serve("one"), serve("two")
-    mirror = Afr("mirror", [client("c1", one, timeout=TIMEOUT), client("c2", two)])
+    mirror = blame_mirror("mirror", [client("c1", one, timeout=TIMEOUT), client("c2", two)])
     async with volgraph.open(mirror, wait=HANG_SECONDS) as volume, volume.open("/f", "wb") as file:
         silent = volume.graph.node("c1")
         await file.write(b"before\n")
@@ -123,7 +124,7 @@ async def test_reopening_volume_waits_only_briefly_for_known_silent_server(
     one, two = serve("one"), serve("two")
 
     def mirror_with_timeout(seconds: float) -> Afr:
-        return Afr("mirror", [client("c1", one, timeout=seconds), client("c2", two)])
+        return blame_mirror("mirror", [client("c1", one, timeout=seconds), client("c2", two)])
 
     async with volgraph.open(mirror_with_timeout(TIMEOUT), wait=HANG_SECONDS) as volume:
         one.freeze()
@@ -146,7 +147,7 @@ async def test_healthy_status_means_next_server_can_be_restarted(serve: Serve, w
     one, two = serve("one"), serve("two")
     slow = client("c1", one)
 
-    async with volgraph.open(Afr("mirror", [slow, client("c2", two)])) as volume:
+    async with volgraph.open(blame_mirror("mirror", [slow, client("c2", two)])) as volume:
         await volume.write_bytes("/f", b"old")
         slow.remote_subvolume = "none"  # the handshake fails until this is reset
         one.kill()
@@ -237,7 +238,7 @@ async def test_first_client_to_reconnect_refuses_stale_replica(serve: Serve) -> 
         await until_state(reader, "c2", State.DOWN)
         late = client("c2", two)
         late.reconnect_interval = 600
-        async with volgraph.open(Afr("mirror", [client("c1", one), late])) as writer:
+        async with volgraph.open(blame_mirror("mirror", [client("c1", one), late])) as writer:
             await writer.write_bytes("/f", b"new")
             await stop(one)
             await until_state(reader, "c1", State.DOWN)
@@ -250,7 +251,7 @@ async def test_first_client_to_reconnect_refuses_stale_replica(serve: Serve) -> 
 
 async def test_write_completes_when_server_freezes_midway(serve: Serve, tmp_path: Path) -> None:
     one, two = serve("one"), serve("two")
-    mirror = Afr("mirror", [client("c1", one, timeout=TIMEOUT), client("c2", two)])
+    mirror = blame_mirror("mirror", [client("c1", one, timeout=TIMEOUT), client("c2", two)])
     data = bytes(range(256)) * 4096 * 8
     async with volgraph.open(mirror, wait=HANG_SECONDS) as volume, volume.open("/f", "wb") as file:
         async with anyio.create_task_group() as tasks:
@@ -346,7 +347,7 @@ async def test_io_continues_without_one_local_or_remote_brick(where: str, serve:
 
     def mixed_mirror() -> Translator:
         remote = [client(name, server) for name, server in servers.items()]
-        return Afr("mirror", [*(local(tmp_path, name) for name in local_names), *remote])
+        return blame_mirror("mirror", [*(local(tmp_path, name) for name in local_names), *remote])
 
     async with volgraph.open(mixed_mirror()) as volume:
         for name in ("/kept", "/grows", "/deleted", "/obsolete"):

@@ -14,6 +14,7 @@ import pytest
 import volgraph
 from tests.proofs.power_loss.failing_disk import HangingDisk
 from tests.support.cluster import pool_admin
+from tests.support.rules import blame_mirror
 from tests.support.scenarios.file_clock import advance_file_clock
 from tests.support.status import findings, health_of
 from tests.support.storage.disk_faults import seams_with, wait_for_state
@@ -185,7 +186,7 @@ def test_rescue_is_refused_for_pool_below_a_mirror() -> None:
     os.mkdir("other")
 
     def mirrored_pool() -> Afr:
-        return Afr("mirror", [pool(), Posix("other", directory=os.path.abspath("other"))])
+        return blame_mirror("mirror", [pool(), Posix("other", directory=os.path.abspath("other"))])
 
     with volgraph.open_sync(mirrored_pool()) as vol:
         vol.heal(accept="other")

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 import volgraph
+from tests.support.rules import blame_mirror
 from tests.support.status import printed_commands
 from volgraph.command import main
 from volgraph.translators import Afr, Memory
@@ -149,7 +150,7 @@ class SmallDisk:
     def stack(self, copies: str) -> Afr:
         limits = {name: 1 << (20 if name == self.small else 30) for name in "abc"}
         disks = [Memory(name, store=store, size_limit=limits[name]) for name, store in self.stores.items()]
-        return Afr("mirror", disks, replicate=copies, self_heal_daemon=False)
+        return blame_mirror("mirror", disks, replicate=copies, self_heal_daemon=False)
 
     async def overfilled(self, before: str) -> None:
         async with volgraph.open(self.stack(before)) as vol:

@@ -11,9 +11,10 @@ import volgraph
 from tests.support.forked.process import forked_command
 from tests.support.gluster.mounts import afr_volume, bricks, prepare_workdir, served
 from tests.support.gluster.volfiles import volume
+from tests.support.rules import blame_mirror
 from tests.support.storage.bricks import fails, in_both_modes, running
 from volgraph.graph import ROOT_GFID, Call, Loc, NewAttributes
-from volgraph.translators import Afr, Posix
+from volgraph.translators import Posix
 from volgraph.translators.storage.posix.disk import rescue
 
 pytestmark = pytest.mark.anyio
@@ -119,7 +120,7 @@ async def test_copy_does_not_use_reserve(tmp_path):
 @pytest.mark.parametrize("new", [None, b"", b"short", b"longer than the old"])
 async def test_heal_does_not_repeat_refused_change(tmp_path, monkeypatch, new):
     a, b = (Posix(name, directory=prepare_workdir(tmp_path) / name) for name in "ab")
-    async with volgraph.open(Afr("mirror", [a, b], self_heal_daemon=False)) as vol:
+    async with volgraph.open(blame_mirror("mirror", [a, b], self_heal_daemon=False)) as vol:
         (tmp_path / "a/x").write_bytes(b"only copy")
         await vol.heal(verify=True)
         with monkeypatch.context() as patch:

@@ -15,10 +15,11 @@ import volgraph
 from tests.support.cases import nightly
 from tests.support.commands import command
 from tests.support.forked.process import forked_command
+from tests.support.rules import blame_mirror
 from tests.support.scenarios.serving import ServerProcess, client
 from tests.support.status import status as status_of_spec
 from tests.support.waiting import wait_until
-from volgraph.translators import Afr, Client
+from volgraph.translators import Client
 
 LEAVES = ("one", "two")
 
@@ -95,7 +96,7 @@ async def test_standby_takes_over_in_mid_write(site: Site, fault: str) -> None:
     hosts = f"127.0.0.1:{first.port},127.0.0.1:{second.port}"
     east = Client("east", remote_host=hosts, remote_subvolume="east", ping_timeout=timeout - 1)
     with anyio.fail_after(120):
-        async with volgraph.open(Afr("top", [east, client("west", west)]), wait=60) as vol:
+        async with volgraph.open(blame_mirror("top", [east, client("west", west)]), wait=60) as vol:
             used, standby = (first, second) if east.endpoint.port == first.port else (second, first)
             async with await vol.open("/log", "w") as file:
                 await file.write(b"before ")

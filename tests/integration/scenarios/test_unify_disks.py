@@ -12,9 +12,10 @@ import pytest
 
 import volgraph
 from tests.support.commands import Run, command
+from tests.support.rules import blame_mirror
 from volgraph.admin import admin_of
 from volgraph.command import main
-from volgraph.translators import Afr, Posix, Unify
+from volgraph.translators import Posix, Unify
 
 
 def pool_on(root: Path, **options) -> Unify:
@@ -345,7 +346,7 @@ def test_refused_drain_gives_reason_and_keeps_disk_in_use(root: Path, capsys: py
 def test_conflict_in_child_mirror_is_not_a_stray(tmp_path: Path) -> None:
     def home() -> Unify:
         red, blue, names = (Posix(name, directory=str(tmp_path / name)) for name in ("red", "blue", "names"))
-        return Unify("home", [Afr("twice", [red, blue], self_heal_daemon=False)], namespace=names)
+        return Unify("home", [blame_mirror("twice", [red, blue], self_heal_daemon=False)], namespace=names)
 
     for name in ("red", "blue", "names"):
         (tmp_path / name).mkdir()

@@ -8,6 +8,7 @@ import pytest
 
 import volgraph
 from tests.support.cluster.served_tree import empty_tree
+from tests.support.rules import blame_mirror
 from tests.support.waiting import until
 from volgraph.graph import Graph, State
 from volgraph.graph.status.diagnosis import diagnose
@@ -41,13 +42,13 @@ def refused_options(mirror):
     ],
 )
 async def test_incompatible_option_is_refused(key, options):
-    assert not refused_options(Afr("mirror", bricks(), **options))
+    assert not refused_options(blame_mirror("mirror", bricks(), **options))
     assert refused_options(Afr("mirror", bricks(), strict_writes=True, **options)) == {key}
 
 
 async def test_two_replicas_are_refused_and_half_is_no_quorum():
     assert refused_options(Afr("mirror", bricks("ab"), strict_writes=True)) == {"strict-writes"}
-    quorum = Afr("mirror", bricks("abcd"), strict_writes=True, quorum_type="auto").asked_quorum
+    quorum = Afr("mirror", bricks("abcd"), strict_writes=True, quorum_type="auto").mode.quorum
     assert (quorum.met({0, 1}), quorum.met({1, 2, 3})) == (False, True)
 
 
@@ -73,7 +74,7 @@ async def servers():
 
 
 def client(tree, names="abc", name="mirror", seed=2, **options):
-    mirror = Afr(name, [*map(tree.client, names)], **options)
+    mirror = blame_mirror(name, [*map(tree.client, names)], **options)
     return Graph(mirror, simulated(seed, f"client-{seed}", tree.network))
 
 
@@ -96,7 +97,7 @@ def kinds(tree):
 async def test_server_must_export_a_brick(behind):
     """A server with a layer above its client is no relay."""
     async with servers() as tree:
-        exports = {"mirror": Afr("x", bricks("yz")), "server": Locks("x", [tree.client("c")])}
+        exports = {"mirror": blame_mirror("x", bricks("yz")), "server": Locks("x", [tree.client("c")])}
         await tree.serve(exports.get(behind) or Shard("x", bricks("y")))
         async with opened(tree, names="abx", strict_writes=True) as vol:
             assert "not-a-brick" in codes(vol)
@@ -196,7 +197,7 @@ async def test_unknown_marker_excludes_its_replica(value):
 async def test_mirror_above_does_not_see_the_marker(served):
     async with servers() as tree:
         inner, other = Afr("inner", bricks("xyz"), strict_writes=True), Memory("other")
-        outer = Afr("outer", [await tree.serve(inner) if served else inner, other])
+        outer = blame_mirror("outer", [await tree.serve(inner) if served else inner, other])
         async with volgraph.open(outer, seams=simulated(2, "client", tree.network)) as vol:
             await vol.write_bytes("/file", b"data")
             assert (await vol.heal(verify=True)).clean

@@ -15,6 +15,7 @@ import volgraph
 from tests.support.cases import nightly
 from tests.support.protocol.authority import Authority
 from tests.support.protocol.crowds import tls_options
+from tests.support.rules import blame_mirror
 from tests.support.waiting import HANG_SECONDS, until
 from volgraph.graph import Translator
 from volgraph.translators import Afr, Cipher, Client, Memory, Server, Unify, WriteBehind
@@ -40,13 +41,13 @@ def recommended(clients, name="mirror"):
 
 
 def default(clients, **options):
-    return Afr("mirror", [next(clients), next(clients)], **EAGER, **options)
+    return blame_mirror("mirror", [next(clients), next(clients)], **EAGER, **options)
 
 
 def encrypted_replica(clients, key):
     key.touch(0o600)
     key.write_text(bytes(range(32)).hex())
-    return Afr("mirror", [next(clients), Cipher("cipher", [next(clients)], key_file=str(key))], **EAGER)
+    return blame_mirror("mirror", [next(clients), Cipher("cipher", [next(clients)], key_file=str(key))], **EAGER)
 
 
 def pool(clients):

@@ -11,10 +11,10 @@ import anyio
 import pytest
 from hypothesis import Phase, given, settings
 
+from tests.support.rules import blame_mirror
 from volgraph import Volume
 from volgraph.testing import CheckFailed, check_application, fault_schedules
 from volgraph.testing.simulation.schedule import KINDS, FaultSpace
-from volgraph.translators import Afr
 
 
 def failure_of(scenario, **options):
@@ -144,7 +144,10 @@ def test_each_client_gets_a_volume_over_the_given_stack():
         assert [(vol.graph.top.name, len(vol.graph.top.children)) for vol in cluster.volumes] == [("pair", 2)] * 3
         await unsynced_write(cluster)
 
-    assert check_application(scenario, lambda disks: Afr("pair", disks), copies=2, clients=3, examples=1).runs == 1
+    assert (
+        check_application(scenario, lambda disks: blame_mirror("pair", disks), copies=2, clients=3, examples=1).runs
+        == 1
+    )
 
 
 def test_timeline_lists_only_the_calls_of_the_application():

@@ -7,11 +7,12 @@ import pytest
 import volgraph
 from tests.support.cases import nightly_except
 from tests.support.kit.plugins import CORRECT, NoCase, Store, Stripe, WriteOnce
+from tests.support.rules import blame_mirror
 from volgraph.graph import Graph
 from volgraph.testing import FaultInjector
 from volgraph.testing.in_mirror import read_tree
 from volgraph.testing.payloads import mixed_payload
-from volgraph.translators import Afr, Client, Posix, Server
+from volgraph.translators import Client, Posix, Server
 
 pytestmark = pytest.mark.anyio
 
@@ -39,7 +40,7 @@ async def served_mirror(cls, root, offline=""):
             assert await (await running.enter_async_context(Graph(server))).up(60)
             client = Client(f"to-{name}", remote_host="127.0.0.1", remote_port=server.port, remote_subvolume=top.name)
             legs.append(FaultInjector(name, [client], reachable=name != offline))
-        mirror = Afr("mirror", legs, quorum_type="none")
+        mirror = blame_mirror("mirror", legs, quorum_type="none")
         async with volgraph.open(NoCase("plugin", [mirror]) if cls is NoCase else mirror, wait=60) as volume:
             await volume.graph.heard_from_all(60)
             yield volume

@@ -13,6 +13,7 @@ import pytest
 import volgraph
 from tests.support.cases import soak
 from tests.support.paths import ROOT
+from tests.support.rules import blame_mirror
 from tests.support.waiting import wait_until
 from volgraph import testing
 from volgraph.translators import Afr, Memory
@@ -44,7 +45,7 @@ def test_recommended_mirror_stays_consistent(examples):
 def down():
     """A blocking volume without a quorum, and a file with buffered data."""
     bricks = [Memory(name) for name in "abc"]
-    with volgraph.open_sync(Afr("mirror", bricks, quorum_wait=3600)) as volume:
+    with volgraph.open_sync(blame_mirror("mirror", bricks, quorum_wait=3600)) as volume:
         file = volume.open("/f", "wb", buffering=4096)
         file.write(b"buffered")
         for brick in bricks:

@@ -6,6 +6,7 @@ from functools import partial
 import anyio
 import pytest
 
+from tests.support.rules import blame_plan
 from volgraph import testing
 from volgraph.translators import Afr
 
@@ -33,7 +34,7 @@ CHECKS = {
     "faults": partial(testing.check_faults, mirror, faults_max=1, examples=20),
     "heal-faults": partial(testing.check_heal_faults, mirror, examples=3),
     "consistency": partial(testing.check_consistency, mirror, replay="0 one put x"),
-    "simulation": partial(testing.check_simulation, testing.afr("mirror", *map(testing.brick, "ab")), examples=1),
+    "simulation": partial(testing.check_simulation, blame_plan("mirror", *map(testing.brick, "ab")), examples=1),
     "conformance": partial(testing.check_conformance, same, examples=1),
     "stack": partial(testing.check_stack, Mirror, examples=1),
     "crash": partial(testing.check_crash_safety, write_file, lambda *_: None),

@@ -9,9 +9,10 @@ import pytest
 
 import volgraph
 from tests.support.cluster.bench import afr_of, mirror
+from tests.support.rules import blame_mirror
 from tests.support.waiting import until
 from volgraph.graph import Loc
-from volgraph.translators import Afr, Client, Posix, Server
+from volgraph.translators import Client, Posix, Server
 from volgraph.translators.cluster.afr.default.heal import batch
 from volgraph.translators.cluster.afr.default.heal.entry import RULE_TEXTS
 from volgraph.translators.cluster.afr.default.reconcile.entry import Rule
@@ -35,7 +36,7 @@ class Disks:
         paths = {name: str(self.root / ("unmounted" if name == offline else name)) for name in "ab"}
         bricks = [Posix(name, directory=path, reserve=0) for name, path in paths.items()]
         if offline or not self.is_served:
-            async with volgraph.open(Afr("mirror", bricks, **options)) as volume:
+            async with volgraph.open(blame_mirror("mirror", bricks, **options)) as volume:
                 yield volume
             return
         server = Server(
@@ -45,7 +46,7 @@ class Disks:
             clients = [
                 Client(name, remote_host="127.0.0.1", remote_port=server.port, remote_subvolume=name) for name in "ab"
             ]
-            async with volgraph.open(Afr("mirror", clients, **options)) as volume:
+            async with volgraph.open(blame_mirror("mirror", clients, **options)) as volume:
                 await volume.graph.heard_from_all(60)
                 yield volume
 

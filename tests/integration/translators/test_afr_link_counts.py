@@ -9,8 +9,9 @@ import pytest
 
 import volgraph
 from tests.support.protocol.wired import wired
+from tests.support.rules import blame_mirror
 from volgraph.testing import OK, FaultInjector, failing
-from volgraph.translators import Afr, Memory, Posix, Unify
+from volgraph.translators import Memory, Posix, Unify
 
 CHANGES = {
     "link": (lambda vol: vol.link("/file", "/other/third"), 3),
@@ -27,7 +28,7 @@ def mirror(tmp_path, kind):
     def replica(name):
         bricks = [Posix(name + each, directory=tmp_path / name / each) for each in "12"]
         if kind == "nested":
-            return Afr(name, bricks, self_heal_daemon=False)
+            return blame_mirror(name, bricks, self_heal_daemon=False)
         return wired(bricks[0], name) if kind == "served" else bricks[0]
 
     @contextmanager
@@ -35,7 +36,7 @@ def mirror(tmp_path, kind):
         a, b = replica("a"), replica("b")
         if without:
             os.rename(tmp_path / without, tmp_path / "offline")
-        with volgraph.open_sync(Afr("mirror", [a, b], read_subvolume=a.name, self_heal_daemon=False)) as vol:
+        with volgraph.open_sync(blame_mirror("mirror", [a, b], read_subvolume=a.name, self_heal_daemon=False)) as vol:
             yield vol
         if without:
             os.rename(tmp_path / "offline", tmp_path / without)
@@ -100,7 +101,9 @@ def test_links_missed_on_both_sides_cause_no_conflict(mirror):
 async def test_link_count_is_current_if_an_online_pool_missed_the_link():
     disk = Memory("a")
     pool = Unify("pool", [disk, Memory("b")], namespace=Memory("names"), scheduler="switch", cases="old:a")
-    async with volgraph.open(Afr("mirror", [pool, Memory("c")], read_subvolume="pool", self_heal_daemon=False)) as vol:
+    async with volgraph.open(
+        blame_mirror("mirror", [pool, Memory("c")], read_subvolume="pool", self_heal_daemon=False)
+    ) as vol:
         await vol.mkdir("/d")
         await vol.write_bytes("/d/old", b"data")
         await vol.write_bytes("/file", b"data")
@@ -117,7 +120,7 @@ async def test_open_file_has_no_link_after_one_replica_refused_its_removal():
         return failing(errno.ENOTCONN) if moment.fop == "unlink" else OK
 
     replicas = [Memory("a"), FaultInjector("b", [Memory("disk")], decide=refuse_unlink)]
-    mirror = Afr("mirror", replicas, read_subvolume="b", self_heal_daemon=False)
+    mirror = blame_mirror("mirror", replicas, read_subvolume="b", self_heal_daemon=False)
     async with volgraph.open(mirror) as vol, vol.open("/f", "w+b") as file:
         await vol.unlink("/f")
         assert (await file.stat()).st_nlink == 0

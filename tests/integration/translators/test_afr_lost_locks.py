@@ -6,9 +6,10 @@ import shutil
 import pytest
 
 import volgraph
+from tests.support.rules import blame_mirror
 from volgraph.command import main
 from volgraph.graph import ChildDown, ChildUp, EntryLockCommand, Translator
-from volgraph.translators import Afr, Posix, Unify
+from volgraph.translators import Posix, Unify
 
 
 class Interrupting(Translator):
@@ -42,7 +43,9 @@ def brick(tmp_path):
 
 
 def mirror(first, second):
-    return Afr("mirror", [LockWatcher("first", [first]), Interrupting("second", [second])], self_heal_daemon=False)
+    return blame_mirror(
+        "mirror", [LockWatcher("first", [first]), Interrupting("second", [second])], self_heal_daemon=False
+    )
 
 
 def test_lookup_assigns_no_gfid_without_its_lock(brick, tmp_path):

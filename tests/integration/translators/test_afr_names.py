@@ -13,6 +13,7 @@ import volgraph
 from tests.support.cases import nightly_except
 from tests.support.cluster.identity_bench import rejected
 from tests.support.cluster.served_tree import PORT, empty_tree
+from tests.support.rules import blame_mirror
 from volgraph.graph import Graph, State
 from volgraph.graph.status.diagnosis import diagnose
 from volgraph.testing import SimNetwork, simulated
@@ -257,9 +258,9 @@ async def test_used_and_empty_disk_become_new_mirror_only_on_request():
 async def test_nested_mirrors_each_adopt_their_own_level():
     async with servers("abcd") as site:
         for offline, data in (("", b"stale"), ("ab", b"fresh")):
-            async with site.running(Afr("top", [mirror("left", "ab"), mirror("right", "cd")]), offline) as vol:
+            async with site.running(blame_mirror("top", [mirror("left", "ab"), mirror("right", "cd")]), offline) as vol:
                 await vol.write_bytes("/file", data)
-        async with site.running(Afr("root", [mirror("one", "dc", "wx"), mirror("two", "ba", "yz")])) as vol:
+        async with site.running(blame_mirror("root", [mirror("one", "dc", "wx"), mirror("two", "ba", "yz")])) as vol:
             await assert_heals(site, vol, "abcd")
             assert (await vol.health()).verdict == "healthy"
         async with site.open("flat", "abcd") as vol:
@@ -270,7 +271,7 @@ async def test_nested_mirrors_each_adopt_their_own_level():
 async def test_replica_may_become_a_mirror():
     async with after_outage("ab", spare="d") as site:
         inner = mirror("inner", "bd")
-        async with site.running(Afr("old", [client("a", "a"), inner])):
+        async with site.running(blame_mirror("old", [client("a", "a"), inner])):
             assert (inner.state, inner.stored_name) == (State.UP, "inner")
 
 
@@ -457,7 +458,7 @@ async def test_servers_from_one_template_work_or_get_the_hint_to_rename(names):
     async with AsyncExitStack() as stack:
         for seed, (name, host, peer) in enumerate(zip(names, "ab", "ba", strict=True)):
             disk, far = Memory("local"), Client("remote", remote_host=peer, remote_port=PORT, remote_subvolume="local")
-            mirrors.append(Afr(name, [disk, far]))
+            mirrors.append(blame_mirror(name, [disk, far]))
             server = Server("server", [disk, mirrors[-1]], listen_port=PORT, auth={"local": "*", name: "*"})
             await stack.enter_async_context(Graph(server, simulated(seed, host, network)))
         await anyio.sleep(30)

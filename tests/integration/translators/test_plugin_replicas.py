@@ -8,8 +8,9 @@ import pytest
 
 import volgraph
 from examples.quota import Quota
+from tests.support.rules import blame_mirror
 from volgraph import Translator, testing
-from volgraph.translators import Afr, Client, Posix, Server, Shard, Unify
+from volgraph.translators import Client, Posix, Server, Shard, Unify
 
 
 class CopiesReplies(Translator):
@@ -41,7 +42,7 @@ def test_every_posix_reply_can_be_copied_with_evolve(tmp_path_factory):
 BETWEEN = {
     "nothing": lambda stack, node, spare: node,
     "server": lambda stack, node, spare: served(stack, node),
-    "mirror": lambda stack, node, spare: Afr("inner", [node, spare], self_heal_daemon=False),
+    "mirror": lambda stack, node, spare: blame_mirror("inner", [node, spare], self_heal_daemon=False),
     "pool": lambda stack, node, spare: Unify("pool", [node], namespace=spare),
     "shard": lambda stack, node, spare: Shard("shard", [node]),
 }
@@ -53,7 +54,7 @@ def mirror(root, plugin, between="nothing", online=True):
     with ExitStack() as stack:
         second = BETWEEN[between](stack, plugin("sink", [disk(root, "b")]), disk(root, "spare"))
         replicas = [plugin("source", [disk(root, "a")]), testing.FaultInjector("link", [second], reachable=online)]
-        yield stack.enter_context(volgraph.open_sync(Afr("mirror", replicas, self_heal_daemon=False)))
+        yield stack.enter_context(volgraph.open_sync(blame_mirror("mirror", replicas, self_heal_daemon=False)))
 
 
 @pytest.mark.parametrize("between", BETWEEN)

@@ -10,11 +10,12 @@ from pathlib import Path
 import pytest
 
 from tests.support import paths
+from tests.support.rules import blame_mirror
 from tests.support.storage.bricks import running
 from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import Graph, State
 from volgraph.graph.status import Code, cause_of, remedies_of
-from volgraph.translators import Afr, Posix
+from volgraph.translators import Posix
 from volgraph.translators.common import mountpoints
 from volgraph.translators.common.mountpoints import missing_mount
 
@@ -82,7 +83,7 @@ async def test_mirror_of_unmounted_disks_stays_down_and_uninitialized(disk: Path
     for name in ("a", "b"):
         (disk / name).mkdir()
     bricks = [Posix(name, directory=str(disk / name)) for name in ("a", "b")]
-    async with Graph(mirror := Afr("mirror", bricks)) as graph:
+    async with Graph(mirror := blame_mirror("mirror", bricks)) as graph:
         await graph.heard_from_all(HANG_SECONDS)
         assert mirror.state is State.DOWN
         for brick in bricks:
@@ -103,7 +104,7 @@ async def test_mkdir_is_never_suggested_below_possible_mount_point(disk: Path, t
         "usb/none/a": [()],
     }
     bricks = [Posix(name.replace("/", "-"), directory=f"{tmp_path}/{name}") for name in places]
-    async with Graph(Afr("mirror", bricks)) as graph:
+    async with Graph(blame_mirror("mirror", bricks)) as graph:
         await graph.heard_from_all(HANG_SECONDS)
         assert [[remedy.argv for remedy in brick.diagnose()[0].remedies] for brick in bricks] == list(places.values())
 

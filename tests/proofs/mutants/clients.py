@@ -15,6 +15,7 @@ from typing import Any, Concatenate
 
 import attrs
 
+from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Iatt, Loc, Translator
 from volgraph.testing.runtime.network import simulated
 from volgraph.testing.sweeps.injection import OK, Fate, FaultInjector, Moment
@@ -167,6 +168,6 @@ async def mirror_clients(
             for child, brick in enumerate(bricks)
         ]
         call = Call(client=f"client-{number}", lk_owner=b"client-%d" % number)
-        started.append(MirrorClient(Afr("mirror", connections, **options), connections, bricks, call))
+        started.append(MirrorClient(blame_mirror("mirror", connections, **options), connections, bricks, call))
     async with Graph(ClientGroup("everybody", [client.afr for client in started]), simulated(0)):
         yield started

@@ -9,6 +9,7 @@ from unittest import mock
 import anyio
 import attrs
 
+from tests.support.rules import blame_mirror
 from volgraph.graph import Translator
 from volgraph.testing.runtime.loop import run
 from volgraph.testing.runtime.transcript import SimDeadlock
@@ -16,7 +17,6 @@ from volgraph.testing.sweeps.harness import Replicate
 from volgraph.testing.sweeps.invariants import MEANINGS
 from volgraph.testing.sweeps.operations import Operation
 from volgraph.testing.sweeps.sweep import SweepReport, sweep, sweep_heal
-from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr.default import journal
 from volgraph.translators.cluster.afr.default.txn.transaction import Transaction
 
@@ -41,26 +41,26 @@ class Mutant:
 
 def mirror(children: Sequence[Translator]) -> Translator:
     """An afr for which a single child is a quorum."""
-    return Afr("mirror", children, quorum_type="none", self_heal_daemon=False)
+    return blame_mirror("mirror", children, quorum_type="none", self_heal_daemon=False)
 
 
 def majority(children: Sequence[Translator]) -> Translator:
-    return Afr("mirror", children, quorum_type="auto", self_heal_daemon=False)
+    return blame_mirror("mirror", children, quorum_type="auto", self_heal_daemon=False)
 
 
 def optimistic(children: Sequence[Translator]) -> Translator:
-    return Afr("mirror", children, quorum_type="none", self_heal_daemon=False, optimistic_change_log=True)
+    return blame_mirror("mirror", children, quorum_type="none", self_heal_daemon=False, optimistic_change_log=True)
 
 
 def with_arbiter(children: Sequence[Translator]) -> Translator:
     """An afr whose last replica is an arbiter for every file."""
     wanted = f"*:{len(children) - 1}"
-    return Afr("mirror", children, quorum_type="auto", self_heal_daemon=False, replicate=wanted)
+    return blame_mirror("mirror", children, quorum_type="auto", self_heal_daemon=False, replicate=wanted)
 
 
 def with_fencing(children: Sequence[Translator], quorum: str = "none") -> Translator:
     """An afr that fences stragglers after one second."""
-    return Afr("mirror", children, quorum_type=quorum, self_heal_daemon=False, laggard_timeout=1.0)
+    return blame_mirror("mirror", children, quorum_type=quorum, self_heal_daemon=False, laggard_timeout=1.0)
 
 
 # --- detectors -------------------------------------------------------------------------------------------------------

@@ -8,10 +8,10 @@ from unittest import mock
 from tests.proofs.mutants.clients import mirror_clients
 from tests.proofs.mutants.detectors import Mutant, by_scenario, by_sweep_of_heal, mirror, require
 from tests.proofs.mutants.lost_syncs import LOST_SYNCS
+from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Loc
 from volgraph.testing.runtime.network import simulated
 from volgraph.testing.sweeps.operations import WRITEV
-from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr.default import rules
 from volgraph.translators.cluster.afr.default.heal import context
 from volgraph.translators.cluster.afr.default.heal import data as healing_contents
@@ -185,7 +185,7 @@ async def empty_replacement_brick() -> None:
     for replaced in (False, True):
         stores[1] = MemoryStore() if replaced else stores[1]
         bricks = [Memory(f"b{number}", store=store) for number, store in enumerate(stores)]
-        top = Afr("mirror", bricks, quorum_type="none", self_heal_daemon=False)
+        top = blame_mirror("mirror", bricks, quorum_type="none", self_heal_daemon=False)
         async with Graph(top, simulated(0)) as graph:
             await graph.up(30)
             new = Call(xdata={"gfid-req": Gfid(bytes([1 + replaced]) * 16)})

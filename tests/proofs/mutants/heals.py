@@ -11,10 +11,10 @@ import attrs
 from tests.proofs.mutants.clients import MirrorClient, mirror_clients
 from tests.proofs.mutants.detectors import Mutant, by_scenario, by_sweep_of_heal, mirror, require
 from tests.proofs.operations_many_files import WRITE_THREE
+from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Graph, Loc, NewAttributes, State
 from volgraph.testing.runtime.network import simulated
 from volgraph.testing.sweeps.injection import OK, FaultInjector, failing, short
-from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr.default import reconfigure, rules
 from volgraph.translators.cluster.afr.default.heal import batch, context, entry
 from volgraph.translators.cluster.afr.default.heal.context import HealContext
@@ -74,7 +74,7 @@ async def new_brick_loses_its_accuser() -> None:
         stores[2] = MemoryStore() if replaced else stores[2]
         bricks = [Memory(f"m{number}", store=store) for number, store in enumerate(stores)]
         children = [FaultInjector(f"b{number}", [brick]) for number, brick in enumerate(bricks)]
-        top = Afr("mirror", children, read_subvolume="b2", self_heal_daemon=False)
+        top = blame_mirror("mirror", children, read_subvolume="b2", self_heal_daemon=False)
         async with Graph(top, simulated(0)) as graph:
             await graph.heard_from_all(30)
             if not replaced:
@@ -129,7 +129,7 @@ async def only_resyncing_brick_remains() -> None:
         children = [
             FaultInjector(f"b{number}", [Memory(f"m{number}", store=store)]) for number, store in enumerate(stores)
         ]
-        top = Afr("mirror", children, self_heal_daemon=False)
+        top = blame_mirror("mirror", children, self_heal_daemon=False)
         async with Graph(top, simulated(0)) as graph:
             await graph.heard_from_all(30)
             if not replaced:
@@ -170,7 +170,7 @@ async def original_brick_returns() -> None:
     for first, accepted in ((good, False), (MemoryStore(), True), (good, True)):
         bricks = [Memory("m0", store=first), Memory("m1", store=other)]
         children = [FaultInjector(f"b{number}", [brick]) for number, brick in enumerate(bricks)]
-        top = Afr("mirror", children, quorum_type="none", self_heal_daemon=False)
+        top = blame_mirror("mirror", children, quorum_type="none", self_heal_daemon=False)
         async with Graph(top, simulated(0)) as graph:
             await graph.heard_from_all(30)
             one = MirrorClient(top, [], bricks, Call())
@@ -198,7 +198,7 @@ async def original_brick_returns_with_removed_directory() -> None:
     for first in (old, MemoryStore(), old):
         bricks = [Memory("m0", store=first), Memory("m1", store=other)]
         children = [FaultInjector(f"b{number}", [brick]) for number, brick in enumerate(bricks)]
-        top = Afr("mirror", children, quorum_type="none", self_heal_daemon=False)
+        top = blame_mirror("mirror", children, quorum_type="none", self_heal_daemon=False)
         async with Graph(top, simulated(0)) as graph:
             await graph.heard_from_all(30)
             if top.monitor.began_new:

@@ -17,13 +17,14 @@ import attrs
 
 import volgraph
 from tests.proofs.mutants.detectors import Mutant, by_scenario, fails, require
+from tests.support.rules import blame_mirror
 from tests.support.storage.descriptors import low_limit, soft_limit, until_refused
 from tests.support.storage.unprivileged import run_unprivileged
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Graph, ReadyReply, fail
 from volgraph.graph.runtime.seams import Pool
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.testing.runtime.network import SimNetwork, simulated
-from volgraph.translators import Afr, Client, Posix
+from volgraph.translators import Client, Posix
 from volgraph.translators.cluster.afr.mirror.locks import open_fds
 from volgraph.translators.storage.posix import lifecycle
 from volgraph.translators.storage.posix.disk import access_checks
@@ -43,7 +44,9 @@ def directories() -> Iterator[tuple[Path, Path, Path]]:
 
 def opened(seed: int, *bricks: Path, metadata: str = "auto", network: SimNetwork | None = None):
     replicas = [Posix(each.name, directory=each, metadata=metadata) for each in bricks]
-    return volgraph.open(Afr("mirror", replicas, self_heal_daemon=False), seams=simulated(seed, network=network))
+    return volgraph.open(
+        blame_mirror("mirror", replicas, self_heal_daemon=False), seams=simulated(seed, network=network)
+    )
 
 
 async def heal_unreadable_files() -> None:
@@ -113,7 +116,7 @@ def call_disk_beside_server() -> str:
     async def is_inline() -> bool:
         with directories() as (a, _, _):
             near, far = Posix("a", directory=a), Client("b", remote_host="b", remote_subvolume="brick")
-            async with Graph(Afr("mirror", [near, far]), attrs.evolve(simulated(0), blocking=Pool())):
+            async with Graph(blame_mirror("mirror", [near, far]), attrs.evolve(simulated(0), blocking=Pool())):
                 await (reply := near.stat(Call(), ROOT_LOC))
                 return isinstance(reply, ReadyReply)
 
@@ -124,7 +127,7 @@ def sync_beside_server() -> str:
     async def shares_thread() -> bool:
         with directories() as (a, _, _):
             near, far = Posix("a", directory=a), Client("b", remote_host="b", remote_subvolume="brick")
-            async with Graph(Afr("mirror", [near, far]), attrs.evolve(simulated(0), blocking=Pool())):
+            async with Graph(blame_mirror("mirror", [near, far]), attrs.evolve(simulated(0), blocking=Pool())):
                 threads = set()
                 with mock.patch.object(Disk, "fsync", side_effect=lambda *_: threads.add(threading.get_ident())):
                     await near.fsync(Call(), Fd(ROOT_GFID))

@@ -11,11 +11,11 @@ import anyio
 from tests.proofs.lock_histories import ROUGH, lock_history
 from tests.proofs.mutants.clients import mirror_clients
 from tests.proofs.mutants.detectors import Mutant, by_scenario, fails, require, without_settling
+from tests.support.rules import blame_mirror
 from volgraph.graph import Call, Event, Fd, Flock, Gfid, Graph, Loc, LockCommand, LockType, NewAttributes
 from volgraph.testing.runtime.network import simulated
 from volgraph.testing.simulation.plan import brick
 from volgraph.testing.sweeps.injection import REQUEST_LOST, FaultInjector, failing
-from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr.default.txn.dir_write import EntryClaim
 from volgraph.translators.cluster.afr.default.txn.eager_lock import OpenTransaction, OpenTransactions
 from volgraph.translators.cluster.afr.default.txn.transaction import Transaction
@@ -230,7 +230,7 @@ async def start_with_unresponsive_child() -> None:
         kinds: list[type[FaultInjector]] = [FaultInjector, FaultInjector, third]
         bricks = [Memory(f"m{number}", store=store) for number, store in enumerate(stores)]
         children = [kind(f"b{number}", [brick]) for number, (kind, brick) in enumerate(zip(kinds, bricks, strict=True))]
-        async with Graph(Afr("mirror", children, self_heal_daemon=False), simulated(0)) as graph:
+        async with Graph(blame_mirror("mirror", children, self_heal_daemon=False), simulated(0)) as graph:
             require(
                 await graph.up(wait=30), "bounded-time", "two children of three are up, and the afr waits for the third"
             )

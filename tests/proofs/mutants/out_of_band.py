@@ -12,6 +12,7 @@ import anyio
 
 from tests.proofs.mutants.clients import MirrorClient, mirror_clients
 from tests.proofs.mutants.detectors import Mutant, by_scenario, fails, require, without_stamps
+from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Gfid, Graph, Loc, NewAttributes
 from volgraph.graph.xdata import OUT_OF_BAND
 from volgraph.testing.runtime.network import simulated
@@ -298,7 +299,7 @@ async def opened(
 ) -> AsyncIterator[Afr]:
     """Open a mirror over the selected stores."""
     bricks = [Memory(names[child], store=stores[child]) for child in children]
-    afr = Afr(mirror, bricks, quorum_type="none", self_heal_daemon=False)
+    afr = blame_mirror(mirror, bricks, quorum_type="none", self_heal_daemon=False)
     async with Graph(afr, simulated(seed)) as graph:
         await graph.heard_from_all(30)
         yield afr

@@ -3,14 +3,14 @@
 from tests.proofs.mutants.detectors import Mutant, by_scenario
 from tests.proofs.mutants.strict import returning
 from tests.support.cluster import strict_resizing as scenarios
-from volgraph.translators.cluster.afr.mirror.membership import mode
+from volgraph.translators.cluster.afr.mirror.membership import markers
 from volgraph.translators.cluster.afr.strict import reconfigure
 
 RESIZING = (
     Mutant(
         "S86",
         "a spec may omit members",
-        returning(mode, "conflict_with"),
+        returning(markers, "conflict_with"),
         by_scenario(scenarios.spec_omits_a_member),
     ),
     Mutant(

@@ -11,6 +11,7 @@ import anyio
 from tests.proofs.mutants.clients import Connection, MirrorClient, mirror_clients
 from tests.proofs.mutants.detectors import Mutant, by_scenario, fails, require, without_stamps
 from tests.support.cluster.lost_syncs import IDLE_SECONDS, append_and_idle, open_file
+from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, Acknowledged, Call, Fd, Graph, Loc, LookedUp, Translator
 from volgraph.testing.runtime.network import simulated
 from volgraph.testing.sweeps.injection import failing
@@ -98,8 +99,10 @@ async def nested_pair(wrap: Wrap) -> AsyncIterator[tuple[MirrorClient, list[Afr]
     """Mirror `wrap(pair of b0 and b1, b2)` to b3. Yield a client and the mirrors, innermost first."""
     bricks = [Memory(f"m{number}") for number in range(4)]
     connections = [Connection(f"b{number}", [brick], owner="client") for number, brick in enumerate(bricks)]
-    pair = Afr("pair", connections[:2], self_heal_daemon=False, post_op_delay=3600)
-    top = Afr("top", [wrap([pair], connections[2:3]), connections[3]], self_heal_daemon=False, post_op_delay=3600)
+    pair = blame_mirror("pair", connections[:2], self_heal_daemon=False, post_op_delay=3600)
+    top = blame_mirror(
+        "top", [wrap([pair], connections[2:3]), connections[3]], self_heal_daemon=False, post_op_delay=3600
+    )
     async with Graph(top, simulated(0)) as graph:
         await graph.heard_from_all(WAIT_SECONDS)
         yield MirrorClient(top, connections, bricks, Call(client="client", lk_owner=b"client")), [pair, top]

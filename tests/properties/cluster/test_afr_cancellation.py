@@ -13,6 +13,7 @@ import pytest
 
 from tests.support.cases import nightly, soak
 from tests.support.cluster.bench import Bench, FaultyLink, ReplyGate, afr_of, lock_count, mirror
+from tests.support.rules import blame_mirror
 from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import Graph, Loc, NewAttributes, ReplyFuture, Translator
 from volgraph.translators.cluster.afr import Afr
@@ -178,8 +179,8 @@ async def nested() -> AsyncIterator[Bench]:
     """Yield the mirror top(left(b0, b1), b2)."""
     bricks = [Memory(f"m{number}") for number in range(3)]
     links = [FaultyLink(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
-    left = Afr("left", links[:2], self_heal_daemon=False, post_op_delay=0, known_children=False)
-    top = Afr("top", [left, links[2]], self_heal_daemon=False, post_op_delay=0, known_children=False)
+    left = blame_mirror("left", links[:2], self_heal_daemon=False, post_op_delay=0, known_children=False)
+    top = blame_mirror("top", [left, links[2]], self_heal_daemon=False, post_op_delay=0, known_children=False)
     async with Graph(top) as graph:
         yield Bench(graph, top, links, bricks)
 

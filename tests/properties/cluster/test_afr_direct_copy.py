@@ -16,13 +16,14 @@ import volgraph
 from tests.proofs.power_loss.failing_disk import MAY_BE_SHORT, SHORT, FailingDisk, InterceptingDisk
 from tests.support.cases import nightly, nightly_except, soak
 from tests.support.cluster.bench import FaultyLink
+from tests.support.rules import blame_mirror
 from tests.support.storage.bricks import MODES
 from tests.support.storage.unprivileged import run_unprivileged, user_directory
 from volgraph.graph import ROOT_GFID, Call, Flock, Loc, LockCommand, LockType, Seams
 from volgraph.graph.runtime.seams import Pool
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.xdata import BATCH_FSYNC_KEY, XATTR_BARRIER_KEY
-from volgraph.translators import Afr, Posix
+from volgraph.translators import Posix
 from volgraph.translators.cluster.afr.default.heal import batch
 from volgraph.translators.cluster.afr.default.heal.batch import DirectCopy
 from volgraph.translators.storage.posix.direct_copy import PosixCopySession
@@ -65,7 +66,7 @@ class Unsynced(FailingDisk):
 
 def opened(directory, mode, names="ab", disk=None):
     bricks = [Posix(name, directory=str(directory / name), metadata=mode, reserve=0) for name in names]
-    afr = Afr("mirror", bricks, self_heal_daemon=False, quorum_type="none")
+    afr = blame_mirror("mirror", bricks, self_heal_daemon=False, quorum_type="none")
     return volgraph.open(afr, seams=Seams(blocking=Pool(disk=disk or Unsynced())))
 
 
@@ -157,7 +158,7 @@ async def test_direct_copy_gives_same_result_as_heal_through_fops(
 async def test_translator_above_brick_disables_direct_copy(tmp_path, published):
     await make_stale(tmp_path, "sidecar")
     a, b = (Posix(name, directory=str(tmp_path / name[0]), metadata="sidecar", reserve=0) for name in ("a", "b-disk"))
-    afr = Afr("mirror", [a, link := FaultyLink("b", [b])], self_heal_daemon=False, quorum_type="none")
+    afr = blame_mirror("mirror", [a, link := FaultyLink("b", [b])], self_heal_daemon=False, quorum_type="none")
     async with volgraph.open(afr, seams=Seams(blocking=Pool(disk=Unsynced()))) as vol:
         assert (await vol.heal()).clean
     assert on_disk(tmp_path / "a") == on_disk(tmp_path / "b")

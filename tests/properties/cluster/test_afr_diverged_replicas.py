@@ -21,6 +21,7 @@ import pytest
 from tests.support.cases import nightly, soak
 from tests.support.cluster.bench import FaultyLink
 from tests.support.cluster.path_fops import PathFops
+from tests.support.rules import blame_mirror
 from volgraph.graph import Graph, fail
 from volgraph.graph.healing import HealReport
 from volgraph.testing.runtime.loop import run
@@ -273,7 +274,7 @@ async def play(
     names = [f"m{number}" for number in range(copies)]
     bricks = [Memory(name) if disks is None else Posix(name, directory=mkdtemp(dir=disks)) for name in names]
     links = [FaultyLink(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
-    afr = Afr("mirror", links, self_heal_daemon=False, quorum_type="none")
+    afr = blame_mirror("mirror", links, self_heal_daemon=False, quorum_type="none")
     async with Graph(afr, simulated(1)) as graph:
         mirror = (Mirror if disks is None else MirrorOfDisks)(PathFops(graph, afr), afr, links)
         played = [] if played is None else played

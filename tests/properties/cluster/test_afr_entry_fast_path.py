@@ -12,6 +12,7 @@ import pytest
 import volgraph
 from tests.support.cases import nightly
 from tests.support.cluster.bench import Bench, ReplyGate, afr_of, heal_and_check, lock_count, mirror
+from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, Call, Loc, fail
 from volgraph.graph.xdata import PRE_IMAGE_KEY
 from volgraph.translators import Afr, Memory, Posix
@@ -106,7 +107,9 @@ async def test_rename_returns_attributes_of_up_to_date_replica() -> None:
 def posix_mirror(directory: Path) -> Afr:
     for name in "ab":
         (directory / name).mkdir()
-    return Afr("mirror", [Posix(name, directory=str(directory / name)) for name in "ab"], self_heal_daemon=False)
+    return blame_mirror(
+        "mirror", [Posix(name, directory=str(directory / name)) for name in "ab"], self_heal_daemon=False
+    )
 
 
 async def rename_to_absent(vol: volgraph.Volume, old: bytes, new: bytes) -> None:
@@ -150,5 +153,5 @@ def test_overridden_rename_disables_reliance_on_brick_side_checks() -> None:
         def rename(self, call: Call, old: Loc, new: Loc) -> Any:
             return super().rename(call.with_xdata(None), old, new)
 
-    assert Afr("mirror", [Memory("a"), Memory("b")]).children_check_expected
-    assert not Afr("mirror", [Memory("a"), CustomRename("b")]).children_check_expected
+    assert blame_mirror("mirror", [Memory("a"), Memory("b")]).children_check_expected
+    assert not blame_mirror("mirror", [Memory("a"), CustomRename("b")]).children_check_expected

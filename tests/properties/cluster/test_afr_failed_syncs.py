@@ -9,8 +9,9 @@ import pytest
 import volgraph
 from tests.support.cases import soak
 from tests.support.cluster.lost_syncs import LARGE, errno_of, open_file
+from tests.support.rules import blame_mirror
 from volgraph.graph import Call, Fd
-from volgraph.translators import Afr, Memory
+from volgraph.translators import Memory
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
@@ -106,8 +107,8 @@ async def test_background_healer_rewrites_a_failed_copy(kind):
 
 async def test_inner_mirror_without_a_good_copy_is_rebuilt_from_above():
     bricks = [Memory(name) for name in "abc"]
-    inner = Afr("inner", bricks)
-    async with volgraph.open(Afr("outer", [inner, Memory("d")])) as vol:
+    inner = blame_mirror("inner", bricks)
+    async with volgraph.open(blame_mirror("outer", [inner, Memory("d")])) as vol:
         async with vol.open("/f", "w") as file:
             await file.pwrite(b"data", 0)
         await anyio.sleep(5)

@@ -19,10 +19,10 @@ import pytest
 from tests.support.cases import soak
 from tests.support.cluster.bench import FaultyLink
 from tests.support.cluster.path_fops import PathFops
+from tests.support.rules import blame_mirror
 from volgraph.graph import Fd, Graph, Loc, NewAttributes
 from volgraph.testing.runtime.loop import run
 from volgraph.testing.runtime.network import simulated
-from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.storage.memory import Memory
 from volgraph.translators.storage.posix import Posix
 
@@ -108,7 +108,7 @@ async def play(steps: Sequence[Step], copies: int = 2, disks: Path | None = None
     if disks is not None:
         bricks = [Posix(f"p{number}", directory=mkdtemp(dir=disks)) for number in range(copies)]
     links = [FaultyLink(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
-    afr, single, flapping = Afr("mirror", links, self_heal_daemon=False), Memory("single"), links[-1]
+    afr, single, flapping = blame_mirror("mirror", links, self_heal_daemon=False), Memory("single"), links[-1]
     async with Graph(afr, simulated(1)) as graph, Graph(single, simulated(2)) as plain:
         mirrored, model = Workload(PathFops(graph, afr)), Workload(PathFops(plain, single))
         for step in steps:

@@ -14,13 +14,13 @@ import pytest
 from tests.support.cases import nightly
 from tests.support.cluster.bench import Bench, FaultyLink, afr_of, create_open_file, heal_and_check
 from tests.support.cluster.identity_bench import blank_stores, mirror_of_stores
+from tests.support.rules import blame_mirror
 from tests.support.storage.memory_stores import copied
 from volgraph import Seams
 from volgraph.graph import ROOT_GFID, Buffer, Call, Fd, Graph, Loc, NewAttributes, State, fail
 from volgraph.graph.runtime.seams import Pool
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.xdata import OUT_OF_BAND
-from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr.default.heal import batch
 from volgraph.translators.cluster.afr.default.heal import data as contents
 from volgraph.translators.cluster.afr.default.heal.context import HealContext
@@ -242,7 +242,7 @@ async def test_heal_syncs_sidecar_before_writing_new_file(tmp_path: Path, io_mod
     @asynccontextmanager
     async def running() -> AsyncIterator[Bench]:
         bricks = [Posix(name, directory=str(tmp_path / name), metadata="sidecar", io_mode=io_mode) for name in "ab"]
-        afr = Afr("mirror", bricks, quorum_type="none", self_heal_daemon=False)
+        afr = blame_mirror("mirror", bricks, quorum_type="none", self_heal_daemon=False)
         async with Graph(afr, Seams(blocking=Pool(disk=disk))) as graph:
             await graph.heard_from_all(10)
             yield Bench(graph, afr, [], [])
@@ -417,7 +417,7 @@ async def test_partial_file_needs_resolution_after_complete_replica_is_forgotten
         with bench.offline(0):
             await afr_of(bench).take_out("b0")
     left = FaultyLink("b1", (Memory("m1", store=stores[1]),))
-    async with Graph(Afr("mirror", (left,), self_heal_daemon=False)) as graph:
+    async with Graph(blame_mirror("mirror", (left,), self_heal_daemon=False)) as graph:
         bench = Bench(graph, graph.top, [left], [])
         report = await afr_of(bench).heal()
         assert [item.reason for item in report.split_brain] == [NOWHERE_WHOLE]

@@ -17,10 +17,11 @@ import volgraph
 from tests.support.cases import soak
 from tests.support.models.killed_client import FopBudget
 from tests.support.models.out_of_band import link_to_moved, tree
+from tests.support.rules import blame_mirror
 from volgraph import HealReport
 from volgraph.graph import FOPS
 from volgraph.testing import FaultInjector
-from volgraph.translators import Afr, Posix
+from volgraph.translators import Posix
 
 type Tree = dict[str, object]
 
@@ -50,7 +51,7 @@ def heal(
             FaultInjector(brick.name, (Posix(f"{brick.name}-disk", directory=str(brick)),), decide=budget.decide)
             for brick in bricks
         ]
-        async with volgraph.open(Afr("mirror", copies, self_heal_daemon=False)) as vol:
+        async with volgraph.open(blame_mirror("mirror", copies, self_heal_daemon=False)) as vol:
             budget.left = fops
             report = await vol.heal(**options)
             if budget.left is None or budget.left >= 0:

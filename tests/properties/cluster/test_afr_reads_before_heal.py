@@ -26,6 +26,7 @@ from tests.support.cases import nightly, soak
 from tests.support.cluster.bench import FaultyLink
 from tests.support.cluster.path_fops import PathFops
 from tests.support.mirrors import disk_mirror
+from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, Graph, fail
 from volgraph.testing.runtime.loop import run
 from volgraph.testing.runtime.network import simulated
@@ -154,7 +155,7 @@ def changed_by_heal(before: dict[str, Result], after: dict[str, Result]) -> dict
 async def check(history: str | None, replicas: int, writable: bool, seed: int = 0) -> dict[str, Result]:
     """Play a history, or a random one, and compare the reads before and after a heal. Return those before."""
     rng, links = Random(seed), [FaultyLink(f"b{number}", (Memory(f"m{number}"),)) for number in range(replicas)]
-    afr = Afr("mirror", links, self_heal_daemon=False, quorum_type="none")
+    afr = blame_mirror("mirror", links, self_heal_daemon=False, quorum_type="none")
     async with Graph(afr, simulated(1)) as graph:
         mirror, played = Mirror(PathFops(graph, afr), afr, links), []
         for step in SETUP.split("; "):
@@ -252,7 +253,7 @@ def test_file_written_in_removed_directory_is_readable_before_heal(tmp_path: Pat
 async def after_change(history: str, step: str, heals_first: str) -> list[Tree]:
     """Play a history, heal "nothing", the "root" or "everything", apply one more step, and return the healed trees."""
     links = [FaultyLink(f"b{number}", (Memory(f"m{number}"),)) for number in range(2)]
-    afr = Afr("mirror", links, self_heal_daemon=False, quorum_type="none")
+    afr = blame_mirror("mirror", links, self_heal_daemon=False, quorum_type="none")
     async with Graph(afr, simulated(1)) as graph:
         mirror = Mirror(PathFops(graph, afr), afr, links)
         for each in f"{SETUP}; {history}; online 01".split("; "):
@@ -286,7 +287,7 @@ def test_unhealed_removed_entry_does_not_block_later_changes(history: str, step:
 def test_unreadable_journal_on_stale_replica_does_not_fail_reads() -> None:
     async def read() -> tuple[Result, Result, Result]:
         links = [FaultyLink(f"b{number}", (Memory(f"m{number}"),)) for number in range(2)]
-        afr = Afr("mirror", links, self_heal_daemon=False)
+        afr = blame_mirror("mirror", links, self_heal_daemon=False)
         async with Graph(afr, simulated(1)) as graph:
             mirror = Mirror(PathFops(graph, afr), afr, links)
             for step in ("mkdir p", "write p/1", "online 0", "write p/2", "remove p/1", "online 01"):

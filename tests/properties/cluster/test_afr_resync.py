@@ -11,6 +11,7 @@ import pytest
 from tests.support.cases import nightly
 from tests.support.cluster.bench import Bench, ReplyGate, afr_of
 from tests.support.cluster.identity_bench import blank_stores, mirror_of_stores, populated_stores, rejected
+from tests.support.rules import blame_mirror
 from tests.support.storage.memory_stores import copied
 from volgraph.graph import ROOT_GFID, ROOT_LOC, ChildDown, ChildUp, Graph, State, Translator, fail
 from volgraph.graph.admin import Diagnosable, find
@@ -281,11 +282,13 @@ async def test_resyncing_cluster_child_does_not_serve_alone(kind: str) -> None:
     def top(stores: Sequence[MemoryStore]) -> Afr:
         bricks = [Memory(f"m{number}", store=store) for number, store in enumerate(stores)]
         if kind == "mirrors":
-            return Afr("top", [Afr("left", bricks[:2]), Afr("right", bricks[2:])], self_heal_daemon=False)
+            return blame_mirror(
+                "top", [blame_mirror("left", bricks[:2]), blame_mirror("right", bricks[2:])], self_heal_daemon=False
+            )
         pools = [
             Unify(name, [bricks[at]], namespace=bricks[at + 1], scheduler="rr") for name, at in (("l", 0), ("r", 2))
         ]
-        return Afr("top", pools, self_heal_daemon=False)
+        return blame_mirror("top", pools, self_heal_daemon=False)
 
     stores = blank_stores(4)
     async with Graph(afr := top(stores)) as graph:

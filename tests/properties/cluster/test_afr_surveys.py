@@ -11,9 +11,10 @@ import pytest
 
 from tests.support.cluster.bench import afr_of, clients, heal_and_check, lock_count
 from tests.support.cluster.path_fops import PathFops
+from tests.support.rules import blame_plan
 from volgraph import testing
 from volgraph.graph import fail
-from volgraph.testing import afr, brick
+from volgraph.testing import brick
 from volgraph.translators.cluster.afr.default.heal import survey
 from volgraph.translators.cluster.afr.mirror.changelog import Kind, flag
 
@@ -200,5 +201,5 @@ async def race(seed):
 @pytest.mark.parametrize("examples", [1, pytest.param(60, marks=pytest.mark.soak)])
 @pytest.mark.parametrize("host_faults", [(), "all"])
 def test_simulated_cluster_converges_with_surveys(examples, host_faults):
-    tree = afr("mirror", brick("a"), brick("b"), brick("c"))
+    tree = blame_plan("mirror", brick("a"), brick("b"), brick("c"))
     testing.check_simulation(tree, examples=examples, host_faults=host_faults)

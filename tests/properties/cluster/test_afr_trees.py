@@ -8,11 +8,12 @@ import pytest
 
 from tests.support.cases import nightly
 from tests.support.cluster.served_tree import empty_tree, put, record_fops, served_tree
+from tests.support.rules import blame_mirror, blame_plan
 from tests.support.simulation import tiered_scenarios as scenarios
 from tests.support.simulation.tiered_scenarios import add_to_flag, at, inner_mirror
 from volgraph.graph import NULL_GFID, Call, Gfid
 from volgraph.graph.xdata import PRE_IMAGE_KEY
-from volgraph.testing import afr, brick, draw_faults, draw_workload, run, simulate
+from volgraph.testing import brick, draw_faults, draw_workload, run, simulate
 from volgraph.testing.simulation.history import violations
 from volgraph.translators import Afr, Memory, Unify
 from volgraph.translators.common.missed_changes import expecting
@@ -23,7 +24,7 @@ def test_close_leaves_no_lock_on_inner_servers():
         async with empty_tree() as tree:
             node = Memory("n0000")
             for name in ("n000", "n00", "n0", "n"):
-                node = Afr(name, [await tree.serve(node), await tree.serve(Memory(f"{name}1"))])
+                node = blame_mirror(name, [await tree.serve(node), await tree.serve(Memory(f"{name}1"))])
             await tree.open(node)
             await put(tree.vol, "/f")
             await anyio.sleep(20)
@@ -42,8 +43,8 @@ def test_release_does_not_overtake_queued_unlock():
 
 SERVED = {
     "brick": lambda: Memory("x"),
-    "afr": lambda: Afr("x", [Memory("a"), Memory("b")]),
-    "afr that locks each name": lambda: Afr("x", [Memory("a"), Memory("b")], eager_entry_lock="off"),
+    "afr": lambda: blame_mirror("x", [Memory("a"), Memory("b")]),
+    "afr that locks each name": lambda: blame_mirror("x", [Memory("a"), Memory("b")], eager_entry_lock="off"),
     "unify": lambda: Unify("x", [Memory("a"), Memory("b")], namespace=Memory("names")),
 }
 OTHER = Gfid(b"another object..")
@@ -131,7 +132,7 @@ def test_healthy_tree_cost_is_independent_of_file_count(monkeypatch, action):
             await anyio.sleep(1300)  # until the last generation number is written
             seen.clear()
             if action == "start":
-                await tree.open(Afr("n", [tree.client("n0"), tree.client("n1")]), host="second")
+                await tree.open(blame_mirror("n", [tree.client("n0"), tree.client("n1")]), host="second")
             elif action == "status":
                 assert (await tree.vol.health()).verdict == "healthy"
             else:
@@ -207,8 +208,8 @@ def test_inner_mirrors_heal_before_outer_comparison_after_power_loss():
 
 
 def test_pair_recovers_unattended_from_successive_power_losses():
-    left, right = (afr(f"t{side}", brick(f"t{side}l"), brick(f"t{side}r"), quorum="none") for side in "lr")
-    shape = afr("t", left, right, quorum="none")
+    left, right = (blame_plan(f"t{side}", brick(f"t{side}l"), brick(f"t{side}r"), quorum="none") for side in "lr")
+    shape = blame_plan("t", left, right, quorum="none")
     assert violations(simulate(shape, draw_workload(12, steps=12), draw_faults(12, shape, seconds=36), seed=1)) == []
 
 

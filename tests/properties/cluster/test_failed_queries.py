@@ -29,12 +29,13 @@ from tests.support.cluster.failed_queries import (
     strict_mirror,
     sweep,
 )
+from tests.support.rules import blame_mirror
 from volgraph.cli import heal_wait
 from volgraph.graph import ROOT_GFID, Call, Loc
 from volgraph.graph.admin import members_of
 from volgraph.graph.status import Code
 from volgraph.testing import OK, FaultInjector, failing, simulated
-from volgraph.translators import Afr, Posix
+from volgraph.translators import Posix
 from volgraph.translators.storage.memory import MemoryStore
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -438,7 +439,7 @@ async def test_mirror_is_not_reported_in_sync_while_the_only_current_copy_gives_
             FaultInjector("a", [a], reachable=is_a_online),
             BadInodes("b", [b]) if is_b_bad else FaultInjector("b", [b]),
         )
-        return volgraph.open(Afr("mirror", children, self_heal_daemon=False), seams=simulated(next(seeds)))
+        return volgraph.open(blame_mirror("mirror", children, self_heal_daemon=False), seams=simulated(next(seeds)))
 
     seeds = itertools.count()
     for name in "ab":

@@ -11,16 +11,16 @@ import pytest
 import volgraph
 from tests.support.cases import soak
 from tests.support.cluster.lost_syncs import IDLE_SECONDS, errno_of, open_file
+from tests.support.rules import STRICT
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc
 from volgraph.graph.xdata import SYNC_DIR_ONLY_KEY
 from volgraph.testing import simulated
 from volgraph.translators import Afr, Memory
-from volgraph.translators.cluster.afr.afr import recommended_options
 from volgraph.translators.features.follow.state import new_volume_id
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
-RECOMMENDED = {key.replace("-", "_"): value for key, value in recommended_options(over_servers=True).items()}
+RECOMMENDED = {key.replace("-", "_"): value for key, value in STRICT.items()}
 KINDS = {
     "recommended": {"strict": RECOMMENDED.pop("strict_writes"), **RECOMMENDED},
     "default": {},

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from tests.support.cluster.path_fops import PathFops
 from tests.support.cluster.unify_bench import Bench, RemoteFaultyBrick, error_of, placement_violations, unified
+from tests.support.rules import blame_mirror
 from volgraph.graph import Graph, Loc
 from volgraph.graph.admin import Checkable, find
 from volgraph.translators import Afr, Distribute, Shard, Unify
@@ -100,7 +101,7 @@ def test_unify_matches_single_brick_or_gives_enotconn_during_outages(history: li
 
 
 MEMBERS = {
-    "default mirror": lambda name: Afr(name, [Memory(name + each) for each in "ab"]),
+    "default mirror": lambda name: blame_mirror(name, [Memory(name + each) for each in "ab"]),
     "recommended mirror": lambda name: Afr.recommended(name, [Memory(name + each) for each in "abc"]),
     "distribute": lambda name: Distribute(name, [Memory(name + each) for each in "abc"]),
     "shard": lambda name: Shard(name, [Memory(name + "a")]),

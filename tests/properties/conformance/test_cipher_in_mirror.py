@@ -13,10 +13,11 @@ import pytest
 
 import volgraph
 from tests.support.cases import nightly, soak
+from tests.support.rules import blame_mirror
 from volgraph.graph import Call, Fd, Translator, fail
 from volgraph.graph.xdata import BASELINE_KEY, OUT_OF_BAND
 from volgraph.testing import check_conformance, check_in_mirror, run, simulated
-from volgraph.translators import Afr, Cipher, Memory, Posix
+from volgraph.translators import Cipher, Memory, Posix
 from volgraph.translators.base import Files
 from volgraph.translators.common.baseline import BaselineState
 from volgraph.translators.common.encryption import Key
@@ -41,8 +42,8 @@ def test_cipher_is_safe_below_and_above_a_mirror(key):
 def test_mirror_with_cipher_passes_conformance_suite(key, position):
     def stack(brick):
         if position == "replica":
-            return Afr("mirror", [Cipher("cipher", [brick], key_file=key), Memory("plain")])
-        return Cipher("cipher", [Afr("mirror", [brick, Memory("second")])], key_file=key)
+            return blame_mirror("mirror", [Cipher("cipher", [brick], key_file=key), Memory("plain")])
+        return Cipher("cipher", [blame_mirror("mirror", [brick, Memory("second")])], key_file=key)
 
     check_conformance(stack)
 
@@ -56,7 +57,7 @@ def mirror(tmp_path, key):
 
     def opened(key=key):
         a, b = (Posix(name, directory=str(tmp_path / name)) for name in "ab")
-        return volgraph.open_sync(Afr("mirror", [a, Cipher("cipher", [b], key_file=key)]))
+        return volgraph.open_sync(blame_mirror("mirror", [a, Cipher("cipher", [b], key_file=key)]))
 
     for name in "ab":
         (tmp_path / name).mkdir()
@@ -169,7 +170,7 @@ def test_out_of_band_edit_heals_without_storing_plaintext_checksum(key):
     async def main():
         a, b = Memory("a"), Memory("b")
         encrypted = Cipher("cipher", [b], key_file=key)
-        async with volgraph.open(Afr("mirror", [a, encrypted]), seams=simulated(0)) as vol:
+        async with volgraph.open(blame_mirror("mirror", [a, encrypted]), seams=simulated(0)) as vol:
             for path in "/f", "/same":
                 await vol.write_bytes(path, b"old text")
                 await anyio.sleep(10)
@@ -214,7 +215,7 @@ def test_torn_encrypted_write_does_not_spread_to_other_replica(key, offset, vict
         injector = TornWriteInjector("dying", [b])
         encrypted = Cipher("cipher", [injector], key_file=key)
         async with volgraph.open(
-            Afr("mirror", [a, encrypted] if first == "plain" else [encrypted, a]), seams=simulated(0)
+            blame_mirror("mirror", [a, encrypted] if first == "plain" else [encrypted, a]), seams=simulated(0)
         ) as vol:
             await vol.write_bytes("/f", TEXT)
             await anyio.sleep(10)
@@ -241,7 +242,7 @@ def test_synced_encrypted_data_survives_power_loss(key, keep, victims):
     async def main(seed):
         bricks = {name: Memory(name, store=MemoryStore(journal=True)) for name in "ab"}
         encrypted = Cipher("cipher", [bricks["b"]], key_file=key)
-        async with volgraph.open(Afr("mirror", [encrypted, bricks["a"]]), seams=simulated(seed)) as vol:
+        async with volgraph.open(blame_mirror("mirror", [encrypted, bricks["a"]]), seams=simulated(seed)) as vol:
             await vol.write_bytes("/f", TEXT)
             await vol.fsync("/f")
             await vol.fsync("/")
@@ -266,13 +267,15 @@ def test_synced_encrypted_data_survives_power_loss(key, keep, victims):
 def test_replicas_below_a_cipher_heal_without_the_key(key):
     async def main():
         a, b = Memory("a"), Memory("b")
-        async with volgraph.open(Cipher("cipher", [Afr("mirror", [a, b])], key_file=key), seams=simulated(0)) as vol:
+        async with volgraph.open(
+            Cipher("cipher", [blame_mirror("mirror", [a, b])], key_file=key), seams=simulated(0)
+        ) as vol:
             await vol.write_bytes("/removed", TEXT)
             b.crash()
             await vol.unlink("/removed")
             await vol.write_bytes("/f", TEXT)
         a, b = (Memory(each.name, store=each.store) for each in (a, b))
-        async with volgraph.open(Afr("mirror", [a, b]), seams=simulated(1)) as vol:
+        async with volgraph.open(blame_mirror("mirror", [a, b]), seams=simulated(1)) as vol:
             assert (await vol.heal()).clean
             assert sorted(await Files(b).listdir("/")) == [".volgraph-cipher", "f"]
             assert KEY.unseal(await Files(b).read_bytes("/f")) == TEXT

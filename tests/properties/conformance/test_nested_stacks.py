@@ -9,9 +9,10 @@ import pytest
 
 from tests.support.cases import soak
 from tests.support.protocol.wired import wired
+from tests.support.rules import blame_mirror
 from volgraph.testing import check_conformance
 from volgraph.testing.conformance.catalog import contracts
-from volgraph.translators import Afr, Cipher, Distribute, Memory, Posix, Shard, Unify
+from volgraph.translators import Cipher, Distribute, Memory, Posix, Shard, Unify
 from volgraph.translators.base import BlockTransform
 
 ONE_ORDER = [attrs.evolve(each, orders=1) for each in contracts(brick=False) if not each.faults]
@@ -38,7 +39,7 @@ def check_layers(tmp_path):
     layers = {
         "memory": lambda name, _: Memory(name),
         "posix": lambda name, _: Posix(name, directory=tempfile.mkdtemp(dir=tmp_path)),
-        "afr": lambda name, child: Afr(name, [child(), child()]),
+        "afr": lambda name, child: blame_mirror(name, [child(), child()]),
         "unify": lambda name, child: Unify(name, [child(), child()], namespace=Memory(f"{name}-names")),
         "distribute": lambda name, child: Distribute(name, [child(), child()]),
         "shard": lambda name, child: Shard(name, [child()], shard_block_size=1024),

@@ -10,6 +10,7 @@ import pytest
 from tests.support.cases import nightly, nightly_except, soak, soak_except
 from tests.support.mirrors import memory_mirror
 from tests.support.protocol.wired import Wired, wired
+from tests.support.rules import blame_mirror
 from volgraph.graph import Loc, Translator, children_first, features_of
 from volgraph.testing import CheckFailed, check_conformance
 from volgraph.testing.conformance.catalog import contracts
@@ -63,10 +64,12 @@ def pair(name):
 
 CLUSTERS: dict[str, Callable[[], Translator]] = {
     "two-replicas": lambda: Afr("mirror", [Memory("a"), Memory("b")]),
-    "three-replicas": lambda: Afr("mirror", [Memory("a"), Memory("b"), Memory("c")]),
+    "three-replicas": lambda: blame_mirror("mirror", [Memory("a"), Memory("b"), Memory("c")]),
     "shards-over-three-replicas": lambda: Shard("s", [CLUSTERS["three-replicas"]()], shard_block_size=1024),
-    "two-replicas-and-an-arbiter": lambda: Afr("mirror", [Memory("a"), Memory("b"), Memory("c")], replicate="*:2"),
-    "binary-tree": lambda: Afr("top", [pair("l"), pair("r")]),
+    "two-replicas-and-an-arbiter": lambda: blame_mirror(
+        "mirror", [Memory("a"), Memory("b"), Memory("c")], replicate="*:2"
+    ),
+    "binary-tree": lambda: blame_mirror("top", [pair("l"), pair("r")]),
     "distribute": lambda: Distribute("all", [Memory("a"), Memory("b"), Memory("c")]),
     "distribute-over-mirrors": lambda: Distribute("all", [pair("l"), pair("r")]),
     "unify": lambda: Unify("all", [Memory("a"), Memory("b")], namespace=Memory("names")),
@@ -127,10 +130,10 @@ WITH_FEATURES: dict[str, Callable[[str], Translator]] = {
     "memory": lambda _: Memory("brick"),
     "posix": lambda directory: posix("brick", directory),
     "recommended": lambda directory: Afr.recommended("mirror", [posix(name, directory) for name in "abc"]),
-    "afr": lambda directory: Afr("mirror", [posix("a", directory), posix("b", directory)]),
+    "afr": lambda directory: blame_mirror("mirror", [posix("a", directory), posix("b", directory)]),
     "unify": lambda directory: Unify("all", [posix("a", directory), Memory("b")], namespace=posix("names", directory)),
     "served": lambda _: served(Memory("brick")),
-    "served-afr": lambda _: Afr("mirror", [served(Memory("a")), served(Memory("b"))]),
+    "served-afr": lambda _: blame_mirror("mirror", [served(Memory("a")), served(Memory("b"))]),
 }
 ONE_ORDER = [attrs.evolve(each, orders=1) for each in contracts(brick=False) if not each.faults]
 """The tests above try many interleavings and faults, with all features on."""
@@ -156,9 +159,11 @@ def test_disabling_features_applies_to_every_node():
         for node in children_first(bench.top):
             assert features_of(node) == features_of(node).only()
 
-    check_conformance(lambda child: Afr("mirror", [served(child)]), only=[Contract(nothing_is_offered)], disable="all")
+    check_conformance(
+        lambda child: blame_mirror("mirror", [served(child)]), only=[Contract(nothing_is_offered)], disable="all"
+    )
     with pytest.raises(CheckFailed, match="nothing_is_offered"):
-        check_conformance(lambda child: Afr("mirror", [served(child)]), only=[Contract(nothing_is_offered)])
+        check_conformance(lambda child: blame_mirror("mirror", [served(child)]), only=[Contract(nothing_is_offered)])
 
 
 class CaseSwapper(Translator):
@@ -181,7 +186,7 @@ class CaseSwapper(Translator):
 @pytest.mark.parametrize("contract", fast_paths.contracts, ids=lambda contract: contract.title)
 def test_contracts_detect_wrongly_declared_features(contract):
     def stack(child):
-        return CaseSwapper("swaps", [Afr("mirror", [child])])
+        return CaseSwapper("swaps", [blame_mirror("mirror", [child])])
 
     check_conformance(stack, only=[contract], disable="all")
     with pytest.raises(CheckFailed, match=contract.title):

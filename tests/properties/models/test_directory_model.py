@@ -19,13 +19,14 @@ from tests.support.models.directory_mutants import (
     UnlinkedFileUnreadable,
 )
 from tests.support.models.stacks import STACKS, Bricks, compare_as_user, compare_stack, going_offline
+from tests.support.rules import blame_mirror
 from tests.support.storage.bricks import AS_ROOT
 from tests.support.storage.unprivileged import IN_MEMORY, USER, user_directory
 from tests.support.strict_stacks import strict_volume
 from volgraph import testing
 from volgraph.graph import ROOT_GFID, Call, Loc, Removed, ReplyFuture, Translator
 from volgraph.testing.model.runner import Tally
-from volgraph.translators import Afr, Memory, Posix
+from volgraph.translators import Memory, Posix
 
 STEPS = 320
 SOAK_STEPS = 10_000
@@ -99,7 +100,7 @@ def test_mirror_matches_directory_when_one_of_three_replicas_fails(
     def stack(_: Bricks) -> Translator:
         copies: list[Translator] = [Memory(name) for name in "abc"]
         copies[copy] = going_offline("fall", [copies[copy]], fops_left=fops)
-        return Afr("mirror", copies)
+        return blame_mirror("mirror", copies)
 
     tally = compare_stack(stack, tmp_path, "asyncio", SOAK_STEPS // 4, None)
 

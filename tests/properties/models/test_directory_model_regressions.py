@@ -6,6 +6,7 @@ import pytest
 
 from tests.support.cases import soak
 from tests.support.models.stacks import STACKS, Bricks, compare_as_user, going_offline
+from tests.support.rules import blame_mirror
 from tests.support.storage.unprivileged import user_directory
 from volgraph import testing
 from volgraph.testing.model.steps import Step
@@ -146,7 +147,7 @@ def test_mirror_matches_directory_when_replica_fails_at_any_fop(what: str, tmp_p
 
     def mirror() -> Afr:
         copies = [Memory("a"), going_offline("fall", [Memory("b")], fops_left=next(fops_left)), Memory("c")]
-        return Afr("m", copies, read_subvolume="fall")
+        return blame_mirror("m", copies, read_subvolume="fall")
 
     for _ in range(70):
         testing.check_against_directory(brick=mirror, temp_dir=tmp_path, replay=repr(REPLICA_FAILS[what]))

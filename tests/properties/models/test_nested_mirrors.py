@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from tests.support.cases import nightly, soak
 from tests.support.cluster.bench import Bench, FaultyLink
+from tests.support.rules import blame_mirror
 from volgraph.graph import Graph, Loc, NewAttributes, State, Translator
 from volgraph.testing.runtime.loop import run
 from volgraph.testing.runtime.network import simulated
@@ -47,7 +48,7 @@ class Shape:
         if not self.children:
             return next(bricks)
         below = [child.build(bricks, names) for child in self.children]
-        return Afr(
+        return blame_mirror(
             f"afr{next(names)}",
             below,
             quorum_type=self.quorum,

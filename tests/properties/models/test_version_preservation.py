@@ -24,6 +24,7 @@ from hypothesis import strategies as st
 import volgraph
 from tests.support.cases import nightly, soak
 from tests.support.models.killed_client import FopBudget
+from tests.support.rules import blame_mirror
 from volgraph import Volume
 from volgraph.admin import admin_of
 from volgraph.graph import Graph
@@ -94,7 +95,7 @@ class World:
             )
             for copy in copies
         ]
-        return Afr("mirror", children, self_heal_daemon=False)
+        return blame_mirror("mirror", children, self_heal_daemon=False)
 
     async def opened(self, copies: Iterable[str] = ()) -> Volume:
         if self.volume is None:

@@ -16,11 +16,12 @@ import volgraph
 from tests.support.cases import nightly
 from tests.support.protocol.path_hints import A, record_messages, served, with_files
 from tests.support.protocol.simulated import CALL, both_backends, fails, run_with_server
+from tests.support.rules import blame_mirror
 from volgraph import testing
 from volgraph.graph import ROOT_GFID, Graph, Loc, Translator
 from volgraph.graph.features import features_of
 from volgraph.graph.xdata import CHECKED_CREATE_KEY
-from volgraph.translators import Afr, Client, Memory, Posix, Server
+from volgraph.translators import Client, Memory, Posix, Server
 from volgraph.vfs.resolver import PathResolver
 
 
@@ -91,7 +92,7 @@ async def on_disks(directory):
             server = Server("server", bricks[-1:], bind_address="127.0.0.1", listen_port=0, auth={name: "*"})
             await opened.enter_async_context(Graph(server))
             children.append(Client(name, remote_host="127.0.0.1", remote_port=server.port, remote_subvolume=name))
-        async with volgraph.open(Afr("mirror", children, self_heal_daemon=False)) as vol:
+        async with volgraph.open(blame_mirror("mirror", children, self_heal_daemon=False)) as vol:
             yield vol, bricks
 
 
@@ -255,7 +256,7 @@ def test_lookup_override_or_local_brick_disables_checked_create():
     assert offers(Plain, lambda client: Plain("top", [client]))
     assert not offers(OverridesLookup, lambda client: client)
     assert not offers(Plain, lambda client: OverridesLookup("top", [client]))
-    assert not offers(Plain, lambda client: Afr("mirror", [client, Memory("here")]))
+    assert not offers(Plain, lambda client: blame_mirror("mirror", [client, Memory("here")]))
 
 
 @pytest.mark.parametrize("path", [1, "f", b"", b"other", b"/f", b"../f", b"a//f", b"a\0f", b"a/" * 64 + b"f"])

@@ -16,10 +16,11 @@ import pytest
 import volgraph
 from tests.support.cases import soak_except
 from tests.support.protocol.simulated import PORT, serving
+from tests.support.rules import blame_mirror
 from volgraph import Volume
 from volgraph.testing.runtime.loop import BACKENDS, run
 from volgraph.testing.runtime.network import SimNetwork, simulated
-from volgraph.translators import Afr, Client, Memory
+from volgraph.translators import Client, Memory
 
 CHANGES = 8
 PAUSE_MAX = 0.3
@@ -110,7 +111,7 @@ def test_readers_see_only_valid_states_during_concurrent_entry_changes(backend: 
                     Client(brick.name, remote_host=brick.name, remote_port=PORT, remote_subvolume=brick.name)
                     for brick in bricks
                 ]
-                mirror = Afr("mirror", copies, self_heal_daemon=False)
+                mirror = blame_mirror("mirror", copies, self_heal_daemon=False)
                 volumes.append(
                     await stack.enter_async_context(volgraph.open(mirror, seams=simulated(seed, host, network)))
                 )

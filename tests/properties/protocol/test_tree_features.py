@@ -11,11 +11,12 @@ from tests.support.cases import nightly, soak
 from tests.support.protocol.path_hints import record_messages, with_files
 from tests.support.protocol.simulated import CALL, both_backends, create_file, fails
 from tests.support.protocol.trees import client, new_site
+from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, Flock, Loc, LockCommand, LockType, Translator
 from volgraph.graph.features import features_of
 from volgraph.graph.xdata import CHECKED_CREATE_KEY
 from volgraph.testing import run
-from volgraph.translators import Afr, Client, Memory
+from volgraph.translators import Client, Memory
 
 LEAVES = ("n00", "n01", "n10", "n11")
 RECONNECT_SECONDS = 10
@@ -62,7 +63,7 @@ async def files_of_leaves(site):
 @pytest.mark.parametrize("order", [list, reversed])
 def test_tree_has_its_fast_paths_in_any_start_order(order, backend):
     async def main():
-        top, *mirrors = (Afr(name, [client(name + side) for side in "01"]) for name in ("n", "n0", "n1"))
+        top, *mirrors = (blame_mirror(name, [client(name + side) for side in "01"]) for name in ("n", "n0", "n1"))
         async with new_site() as site:
             for volume in order([*map(Memory, LEAVES), *mirrors, top]):
                 await site.serve(volume)
@@ -78,7 +79,7 @@ def test_late_leaf_decides_whether_contents_are_inline(sees_writes):
     async def main():
         async with new_site() as site:
             await site.serve(Memory("a"))
-            await site.serve(Afr("pair", [client("a"), client("b")], known_children=False))
+            await site.serve(blame_mirror("pair", [client("a"), client("b")], known_children=False))
             async with site.open(client("pair"), wait=60) as volume:
                 assert not fast_paths(volume.graph.top)
                 await site.serve(SeesWrites("b", [Memory("brick")]) if sees_writes else Memory("b"))
@@ -135,7 +136,7 @@ def test_checked_create_detects_file_on_any_single_leaf(leaf, mode):
             for each in offline:
                 disconnect(site, each)
             await anyio.sleep(1)
-            async with site.open(Afr("n", [client("n0"), client("n1")], self_heal_daemon=False)) as other:
+            async with site.open(blame_mirror("n", [client("n0"), client("n1")], self_heal_daemon=False)) as other:
                 await other.write_bytes("/d/e/x", b"old")
             for each in offline:
                 await reconnect(site, each)

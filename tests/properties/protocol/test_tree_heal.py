@@ -15,6 +15,7 @@ import pytest
 from tests.support.cases import nightly_except
 from tests.support.protocol.simulated import fails
 from tests.support.protocol.trees import Site, client, new_site
+from tests.support.rules import blame_mirror
 from volgraph import Volume
 from volgraph.admin import heal_server, subtrees
 from volgraph.admin.heal import PASSES_MAX
@@ -76,7 +77,7 @@ def in_a_tree(test: Callable[[Tree], Awaitable[Any]], depth: int = 2, served: bo
                         await site.serve(child)
                     await anyio.sleep(2)
                     children = [client(child.name, frame_timeout=20) for child in children]
-                return Afr(name, children, self_heal_daemon=False, quorum_type="none")
+                return blame_mirror(name, children, self_heal_daemon=False, quorum_type="none")
 
             async with site.open(await make("n", depth)) as vol:
                 await anyio.sleep(5)

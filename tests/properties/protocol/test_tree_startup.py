@@ -8,15 +8,16 @@ import pytest
 
 from tests.support.protocol.simulated import fails
 from tests.support.protocol.trees import client, new_site
+from tests.support.rules import blame_mirror
 from volgraph.graph import Translator
 from volgraph.testing import run
-from volgraph.translators import Afr, Memory
+from volgraph.translators import Memory
 
 HOSTS = ("n0", "n1", "n00", "n01", "n10", "n11", *(f"n{number:03b}" for number in range(8)))
 
 
 def node(name: str) -> Translator:
-    return Memory(name) if len(name) == 4 else Afr(name, [client(name + side) for side in "01"])
+    return Memory(name) if len(name) == 4 else blame_mirror(name, [client(name + side) for side in "01"])
 
 
 @pytest.mark.parametrize("seed", range(4))

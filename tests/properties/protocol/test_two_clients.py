@@ -12,10 +12,11 @@ import pytest
 
 import volgraph
 from tests.support.protocol.simulated import PORT, both_backends, serving
+from tests.support.rules import blame_mirror
 from volgraph import Volume
 from volgraph.testing.runtime.loop import run
 from volgraph.testing.runtime.network import SimNetwork, simulated
-from volgraph.translators import Afr, Client, Memory
+from volgraph.translators import Client, Memory
 
 NAMES = ("/folder/a", "/folder/b", "/folder/c", "/folder/c/d")
 TASKS = 3
@@ -61,7 +62,7 @@ def test_concurrent_entry_changes_blame_no_replica(backend: str, seed: int) -> N
                     Client(brick.name, remote_host=brick.name, remote_port=PORT, remote_subvolume=brick.name)
                     for brick in bricks
                 ]
-                mirror = Afr("mirror", copies, self_heal_daemon=False)
+                mirror = blame_mirror("mirror", copies, self_heal_daemon=False)
                 volumes.append(
                     await stack.enter_async_context(volgraph.open(mirror, seams=simulated(seed, host, network)))
                 )

@@ -16,6 +16,7 @@ from tests.proofs.mutants.trees import TREES
 from tests.proofs.operations_attributes import FSETATTR_WITH_SIZE
 from tests.proofs.operations_many_files import MAKE_THREE, WRITE_THREE
 from tests.support.cases import soak, soak_except
+from tests.support.rules import blame_mirror
 from tests.support.simulation.sweeps import (
     CHANGES,
     DATA_AND_ENTRY,
@@ -37,7 +38,6 @@ from volgraph.testing.sweeps.injection import LATE, OK, REPLY_LATE, REQUEST_LOST
 from volgraph.testing.sweeps.invariants import INVARIANTS, Majority, any_child
 from volgraph.testing.sweeps.operations import CREATE, RENAMES_ELSEWHERE, SYMLINK, WRITE_AND_LEAVE, WRITEV, Operation
 from volgraph.testing.sweeps.sweep import LATE_TOO, SweepReport, sweep, sweep_heal
-from volgraph.translators.cluster.afr import Afr
 
 MOVE_DIRECTORY = RENAMES_ELSEWHERE[2]
 MORE_KINDS = (*EACH_KIND, WRITE_AND_LEAVE, SYMLINK, MOVE_DIRECTORY)
@@ -50,8 +50,8 @@ WITHOUT_QUORUMS = tuple(name for name in INVARIANTS if name != "quorum-in-every-
 def pair_of_pairs(children: Sequence[Translator], quorum: str = "none", laggard_timeout: float = 0.0) -> Translator:
     options: dict[str, Any] = {"self_heal_daemon": False, "known_children": False}
     below = {**options, "quorum_type": quorum, "laggard_timeout": laggard_timeout}
-    pairs = [Afr("left", children[:2], **below), Afr("right", children[2:], **below)]
-    return Afr("top", pairs, laggard_timeout=4 * laggard_timeout, **options)
+    pairs = [blame_mirror("left", children[:2], **below), blame_mirror("right", children[2:], **below)]
+    return blame_mirror("top", pairs, laggard_timeout=4 * laggard_timeout, **options)
 
 
 pair_of_strict_pairs = partial(pair_of_pairs, quorum="auto")

@@ -9,11 +9,12 @@ import pytest
 from tests.proofs.host_faults import TREES, findings, run
 from tests.proofs.mutants.__main__ import MUTANTS
 from tests.support.cases import nightly, soak, soak_except
+from tests.support.rules import blame_plan
 from tests.support.simulation.majority import Majority
 from volgraph.graph import ChildDown, Translator
 from volgraph.testing import CheckFailed, Fault, check_consistency, check_simulation, draw_host_faults, simulate
 from volgraph.testing.simulation.history import failure_report
-from volgraph.testing.simulation.plan import OF_HOSTS, Do, Go, Step, afr, brick, node
+from volgraph.testing.simulation.plan import OF_HOSTS, Do, Go, Step, brick, node
 from volgraph.testing.simulation.stores import Files
 from volgraph.translators.cluster.afr.mirror.fencing import Fencing
 
@@ -136,7 +137,7 @@ def test_shortage_of_descriptors_exposes_replica_that_goes_offline():
                     self.rise(ChildDown(self, "the disk has failed"))
                 raise
 
-    fragile = afr("mirror", *(node(GoesOffline, brick(name), name=f"on-{name}") for name in "ab"))
+    fragile = blame_plan("mirror", *(node(GoesOffline, brick(name), name=f"on-{name}") for name in "ab"))
     steps = [Step(0, Do.CREATE, b"x"), Step(5, Do.READ, b"x"), Step(1, Do.LOOKUP, b"x")]
     faults = [Fault(3, Go.EXHAUST, name) for name in "ab"]
 

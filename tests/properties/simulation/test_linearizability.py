@@ -11,6 +11,7 @@ import pytest
 
 from tests.support.cases import nightly, soak, soak_except
 from tests.support.lock_free_reads import DEGRADED_KINDS, KINDS, counting_lock_free_reads
+from tests.support.rules import blame_plan
 from tests.support.simulation.schedules import (
     draw_schedule,
     failures,
@@ -22,7 +23,7 @@ from tests.support.simulation.schedules import (
 )
 from volgraph import testing
 from volgraph.graph import Removed, Translator
-from volgraph.testing import Fault, afr, brick, draw_outages, draw_path_workload, node, served, simulate
+from volgraph.testing import Fault, brick, draw_outages, draw_path_workload, node, served, simulate
 from volgraph.testing.simulation.history import failure_report
 from volgraph.testing.simulation.plan import CRASHES, UNDONE_BY, Do, Go, Step, Via
 from volgraph.testing.simulation.simulate import broken
@@ -49,7 +50,7 @@ def test_single_brick_is_linearizable():
 
 
 def test_default_rules_are_not_linearizable():
-    tree = afr("mirror", *map(brick, "abc"), strict_reads=True, self_heal_daemon=False)
+    tree = blame_plan("mirror", *map(brick, "abc"), strict_reads=True, self_heal_daemon=False)
     runs = (simulate(tree, draw_path_workload(n), draw_outages(n, tree), n, linearizable=True) for n in range(14, 99))
 
     assert any("no-stale-reads" in broken(history) for history in runs)

@@ -7,15 +7,16 @@ import pytest
 
 from tests.proofs.lock_histories import NONE, ROLLING, ROUGH, Claim, LockHistory, lock_history
 from tests.support.cases import nightly, nightly_except, soak, soak_except
+from tests.support.rules import blame_plan
 from tests.support.simulation.schedules import recommended_mirror
 from volgraph.testing.runtime.loop import BACKENDS
-from volgraph.testing.simulation.plan import Tree, afr, brick
+from volgraph.testing.simulation.plan import Tree, brick
 
 ONE = brick("a")
-TWO = afr("mirror", brick("a"), brick("b"))
-THREE = afr("mirror", brick("a"), brick("b"), brick("c"))
-NESTED = afr("top", afr("left", brick("a"), brick("b")), afr("right", brick("c"), brick("d")))
-STRAGGLER_TIMEOUT = afr("mirror", brick("a"), brick("b"), brick("c"), laggard_timeout=1.0)
+TWO = blame_plan("mirror", brick("a"), brick("b"))
+THREE = blame_plan("mirror", brick("a"), brick("b"), brick("c"))
+NESTED = blame_plan("top", blame_plan("left", brick("a"), brick("b")), blame_plan("right", brick("c"), brick("d")))
+STRAGGLER_TIMEOUT = blame_plan("mirror", brick("a"), brick("b"), brick("c"), laggard_timeout=1.0)
 TREES = {
     "one brick": ONE,
     "two replicas": TWO,

@@ -6,10 +6,11 @@ import re
 import pytest
 
 from tests.support.cases import soak
+from tests.support.rules import blame_plan
 from tests.support.simulation.schedules import draw_failover_schedule, failures, run_schedule, strict_mirror
 from volgraph import testing
 from volgraph.graph import Translator, fail
-from volgraph.testing import Fault, afr, brick, node, served, simulate, unify
+from volgraph.testing import Fault, brick, node, served, simulate, unify
 from volgraph.testing.simulation.failover import draw_failovers
 from volgraph.testing.simulation.history import failure_report
 from volgraph.testing.simulation.plan import Do, Go, Step
@@ -105,8 +106,8 @@ def test_lookup_may_fail_only_during_a_second_fault_of_its_client(second, expect
     "tree",
     [
         brick("a"),
-        afr("mirror", *map(brick, "ab")),
-        afr("top", strict_mirror(), *map(brick, "de")),
+        blame_plan("mirror", *map(brick, "ab")),
+        blame_plan("top", strict_mirror(), *map(brick, "de")),
         unify("pool", *map(brick, "abc"), namespace=brick("n")),
     ],
     ids=["brick", "two replicas", "nested", "pool"],

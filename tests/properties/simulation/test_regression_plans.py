@@ -2,16 +2,17 @@
 
 import pytest
 
-from volgraph.testing import History, Tree, afr, brick, simulate, unify
+from tests.support.rules import blame_plan
+from volgraph.testing import History, Tree, brick, simulate, unify
 from volgraph.testing.simulation.history import failure_report
 from volgraph.testing.simulation.plan import Do, Fault, Go, Step
 
-PAIRS = afr("top", afr("left", brick("a"), brick("b")), afr("right", brick("c"), brick("d")))
+PAIRS = blame_plan("top", blame_plan("left", brick("a"), brick("b")), blame_plan("right", brick("c"), brick("d")))
 POOL = unify(
     "one",
-    afr("left", brick("a"), brick("b")),
-    afr("right", brick("c"), brick("d")),
-    namespace=afr("names", brick("e"), brick("f")),
+    blame_plan("left", brick("a"), brick("b")),
+    blame_plan("right", brick("c"), brick("d")),
+    namespace=blame_plan("names", brick("e"), brick("f")),
 )
 
 type Plan = tuple[Tree, list[list[Step]], list[Fault], int]
@@ -75,7 +76,7 @@ PLANS: dict[str, Plan] = {
         6023,
     ),
     "short write on the only online replica": (
-        afr("mirror", brick("a"), brick("b")),
+        blame_plan("mirror", brick("a"), brick("b")),
         [
             [
                 Step(19.426, Do.CREATE, b"x"),
@@ -96,7 +97,7 @@ PLANS: dict[str, Plan] = {
         2024,
     ),
     "file is replaced while a replica that lost its tail is offline": (
-        afr("mirror", brick("a"), brick("b"), brick("c"), strict=True),
+        blame_plan("mirror", brick("a"), brick("b"), brick("c"), strict=True),
         [
             [
                 Step(1.159, Do.WRITE, b"y"),
@@ -125,10 +126,10 @@ PLANS: dict[str, Plan] = {
         1199,
     ),
     "healed file is replaced while its replica is without power": (
-        afr(
+        blame_plan(
             "top",
-            afr("left", brick("a"), brick("b"), strict=True),
-            afr("right", brick("c"), brick("d"), strict=True),
+            blame_plan("left", brick("a"), brick("b"), strict=True),
+            blame_plan("right", brick("c"), brick("d"), strict=True),
             strict=True,
         ),
         [

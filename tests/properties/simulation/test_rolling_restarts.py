@@ -11,10 +11,11 @@ import pytest
 
 from tests.support.cases import soak
 from tests.support.cluster.path_fops import PathFops
+from tests.support.rules import blame_plan
 from volgraph.graph import Call, Graph, State
 from volgraph.testing.runtime.loop import run
 from volgraph.testing.simulation.cluster import Cluster
-from volgraph.testing.simulation.plan import afr, brick
+from volgraph.testing.simulation.plan import brick
 
 CALLS = ("new", "new", "append", "overwrite", "move", "replace", "link", "remove", "read", "save")
 
@@ -110,7 +111,7 @@ async def rolling_restart(cluster: Cluster, graphs: list[Graph], rng: Random, ro
 async def play(seed: int, rounds: int = 5) -> list[str]:
     """Return the leftovers that the operator would have to clean up."""
     async with anyio.create_task_group() as servers:
-        cluster = Cluster(afr("mirror", *map(brick, "abc")), seed, servers)
+        cluster = Cluster(blame_plan("mirror", *map(brick, "abc")), seed, servers)
         await cluster.start()
         async with cluster.client("one") as first, cluster.client("two") as second:
             assert [await first.up(10), await second.up(10)] == [True, True]

@@ -10,13 +10,13 @@ import pytest
 from hypothesis import Phase, find, given, settings
 
 from tests.support.cases import nightly, soak
+from tests.support.rules import blame_mirror
 from tests.support.simulation.quorum import Quorum, broken
 from volgraph.testing import CheckFailed, SimLivelock, _options, check_consistency, scenes
 from volgraph.testing.simulation.consistency import perform
 from volgraph.testing.simulation.outcomes import Done, wrong
 from volgraph.testing.simulation.scene import read, text_of
 from volgraph.testing.simulation.stores import Files
-from volgraph.translators import Afr
 
 SPLIT_BRAIN = """
     0   one put x
@@ -33,7 +33,7 @@ def run_scene(scene, factory=None, *, store=Files, copies=2, seed=0, backend="as
 
 
 def no_quorum(copies):
-    return Afr("mirror", copies, quorum_type="none")
+    return blame_mirror("mirror", copies, quorum_type="none")
 
 
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
@@ -70,7 +70,9 @@ def test_consistency_check_finds_and_shrinks_split_brain():
 
 
 def test_three_replicas_avoid_split_brain_reproducibly():
-    stories = [str(run_scene(SPLIT_BRAIN, lambda copies: Afr("mirror", copies), copies=3, seed=4)) for _ in range(2)]
+    stories = [
+        str(run_scene(SPLIT_BRAIN, lambda copies: blame_mirror("mirror", copies), copies=3, seed=4)) for _ in range(2)
+    ]
 
     assert stories[0] == stories[1]
     assert not stories[0].startswith("wrong")
@@ -218,7 +220,7 @@ def test_correct_quorum_store_passes_and_reports_fault_counts(scenes):
 @pytest.mark.soak
 @pytest.mark.parametrize("strict", [False, True])
 def test_mirror_of_three_passes_consistency_check(strict):
-    check_consistency(lambda copies: Afr("mirror", copies, strict_reads=strict), copies=3, examples=1000)
+    check_consistency(lambda copies: blame_mirror("mirror", copies, strict_reads=strict), copies=3, examples=1000)
 
 
 @given(scenes(copies=3, clients=3, keys=["x", "other"]))

@@ -5,11 +5,11 @@ from collections.abc import Iterable
 import pytest
 
 from tests.support.cases import nightly, soak
+from tests.support.rules import blame_plan
 from volgraph.testing import (
     Fault,
     History,
     Tree,
-    afr,
     brick,
     draw_delays,
     draw_faults,
@@ -27,7 +27,7 @@ def tiered(depth: int, full: bool = True, name: str = "n") -> Tree:
     if not depth:
         return brick(name)
     first, second = tiered(depth - 1, full, f"{name}0"), tiered(depth - 1 if full else 0, full, f"{name}1")
-    return afr(name, served(first), served(second))
+    return blame_plan(name, served(first), served(second))
 
 
 TREES = {
@@ -35,8 +35,8 @@ TREES = {
     "depth 3": tiered(3),
     "depth 4, one branch": tiered(4, full=False),
     "depth 4": tiered(4),
-    "three sites": afr("top", *(served(tiered(1, name=site)) for site in "abc")),
-    "three servers": afr("top", *map(brick, "abc")),
+    "three sites": blame_plan("top", *(served(tiered(1, name=site)) for site in "abc")),
+    "three servers": blame_plan("top", *map(brick, "abc")),
 }
 WRITES = [Step(1.0, Do.CREATE, b"x"), Step(3.0, Do.WRITE, b"x"), Step(20.0, Do.WRITE, b"x"), Step(0.0, Do.READ, b"x")]
 
@@ -57,7 +57,9 @@ def durations(tree: Tree, *faults: Fault) -> list[float]:
 
 
 def test_each_server_is_connected_to_the_nearest_server_above() -> None:
-    tree = afr("top", served(afr("site", afr("pair", brick("a"), brick("b")), brick("c"))), brick("d"))
+    tree = blame_plan(
+        "top", served(blame_plan("site", blame_plan("pair", brick("a"), brick("b")), brick("c"))), brick("d")
+    )
 
     above = {name: tree.server_above(name) for name in tree.servers()}
 

@@ -6,15 +6,16 @@ from collections.abc import Callable
 import attrs
 import pytest
 
+from tests.support.rules import blame_plan
 from volgraph.testing import History
 from volgraph.testing.runtime.loop import BACKENDS
 from volgraph.testing.simulation.cluster import OneMachine, draw_owners
 from volgraph.testing.simulation.history import failure_report
-from volgraph.testing.simulation.plan import afr, brick, draw_workload
+from volgraph.testing.simulation.plan import brick, draw_workload
 from volgraph.testing.simulation.simulate import simulate
 from volgraph.translators.cluster.afr.default.heal.daemon import HealDaemon
 
-MIRROR = afr("mirror", brick("a"), brick("b"))
+MIRROR = blame_plan("mirror", brick("a"), brick("b"))
 PAUSE_SECONDS = 0.05
 
 

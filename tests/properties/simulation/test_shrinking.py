@@ -5,12 +5,13 @@ from typing import Any
 import pytest
 
 from tests.support.kit.stale_cache import StaleCache
+from tests.support.rules import blame_plan
 from volgraph.testing import CheckFailed, History, check_simulation, simulate
 from volgraph.testing.simulation.cluster import Cluster
 from volgraph.testing.simulation.plan import Do, Fault, Go, Step, afr, brick, draw_faults, draw_workload, node, unify
 from volgraph.testing.simulation.simulate import broken, code, shrink
 
-MIRROR = afr("mirror", brick("a"), brick("b"), quorum="none")
+MIRROR = blame_plan("mirror", brick("a"), brick("b"), quorum="none")
 CREATE, WRITE = Step(0.0, Do.CREATE, b"x"), Step(100.0, Do.WRITE, b"x")
 SIDES = [Fault(5.0, Go.PARTITION, "b", 0), Fault(5.0, Go.PARTITION, "a", 1)]
 
@@ -92,7 +93,9 @@ def test_shrink_respects_run_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     [
         MIRROR,
         node(StaleCache, MIRROR, name="cache"),
-        afr("strict", brick("a"), unify("u", brick("b"), namespace=brick("n")), strict=True, laggard_timeout=2.0),
+        blame_plan(
+            "strict", brick("a"), unify("u", brick("b"), namespace=brick("n")), strict=True, laggard_timeout=2.0
+        ),
     ],
     ids=str,
 )

@@ -14,6 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.support.cases import nightly, soak, soak_except
+from tests.support.rules import blame_plan
 from tests.support.simulation.clusters import TREES, simulate_seed
 from tests.support.simulation.schedules import recommended_mirror
 from volgraph.testing.runtime.loop import BACKENDS
@@ -28,7 +29,6 @@ from volgraph.testing.simulation.plan import (
     Go,
     Step,
     Tree,
-    afr,
     brick,
     draw_faults,
     draw_workload,
@@ -41,22 +41,22 @@ from volgraph.translators.storage.memory import Keep
 
 ALL_TREES = TREES | {
     "recommended": recommended_mirror(),
-    "strict tree of four": afr(
+    "strict tree of four": blame_plan(
         "top",
-        afr("left", brick("a"), brick("b"), strict=True),
-        afr("right", brick("c"), brick("d"), strict=True),
+        blame_plan("left", brick("a"), brick("b"), strict=True),
+        blame_plan("right", brick("c"), brick("d"), strict=True),
         strict=True,
     ),
-    "strict mirror of three with two copies": afr(
+    "strict mirror of three with two copies": blame_plan(
         "mirror", brick("a"), brick("b"), brick("c"), strict=True, replicate="*:2"
     ),
-    "mirror of four with two copies and straggler timeout": afr(
+    "mirror of four with two copies and straggler timeout": blame_plan(
         "mirror", *map(brick, "abcd"), laggard_timeout=1.0, replicate="*:2"
     ),
-    "tree of four with straggler timeout": afr(
+    "tree of four with straggler timeout": blame_plan(
         "top",
-        afr("left", brick("a"), brick("b"), laggard_timeout=1.0),
-        afr("right", brick("c"), brick("d"), laggard_timeout=1.0),
+        blame_plan("left", brick("a"), brick("b"), laggard_timeout=1.0),
+        blame_plan("right", brick("c"), brick("d"), laggard_timeout=1.0),
         laggard_timeout=1.0,
     ),
 }
@@ -297,7 +297,7 @@ def test_trace_is_independent_of_python_hash_seed(name: str, backend: str) -> No
 
 def test_violation_report_includes_seed_tree_and_faults() -> None:
     """A mirror without quorum is written on both sides of a partition, which causes a split-brain."""
-    tree = afr("mirror", brick("a"), brick("b"), quorum="none")
+    tree = blame_plan("mirror", brick("a"), brick("b"), quorum="none")
     workload = [[Step(0.0, Do.CREATE, b"x"), Step(100.0, Do.WRITE, b"x")], [Step(100.0, Do.WRITE, b"x")]]
     plan = [Fault(5.0, Go.PARTITION, "b", 0), Fault(5.0, Go.PARTITION, "a", 1)]
 

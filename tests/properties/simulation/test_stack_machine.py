@@ -19,16 +19,20 @@ from tests.support.kit.machines import (
     mirror,
     on_replicas,
 )
+from tests.support.rules import blame_mirror
 from volgraph import Translator
 from volgraph.graph import fail
 from volgraph.testing import CheckFailed, check_stack
-from volgraph.translators import Afr, Unify
+from volgraph.translators import Unify
 
 OneBrick = machine_of(lambda bricks: bricks[0], "a")
 CORRECT = {
     "two replicas": machine_of(mirror),
     "three replicas": machine_of(mirror, "abc"),
-    "nested": machine_of(lambda bricks: Afr("top", [Afr("left", bricks[:2]), Afr("right", bricks[2:])]), "abcd"),
+    "nested": machine_of(
+        lambda bricks: blame_mirror("top", [blame_mirror("left", bricks[:2]), blame_mirror("right", bricks[2:])]),
+        "abcd",
+    ),
     "plugin above": machine_of(above(Inverted)),
     "plugin on one leg": machine_of(on_replicas(Inverted, "b")),
     "pool": machine_of(lambda bricks: Unify("pool", bricks[1:], namespace=bricks[0]), "abc"),

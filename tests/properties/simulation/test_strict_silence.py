@@ -8,12 +8,13 @@ import pytest
 
 import volgraph
 from tests.proofs.mutants.clients import mirror_clients
+from tests.support.rules import blame_mirror
 from tests.support.simulation import silence
 from tests.support.simulation.silence import TIMEOUT, briefly, servers
 from volgraph.admin import LocalAdmin
 from volgraph.graph import ROOT_GFID, Call, Fd, Flock, Loc, LockCommand, State
 from volgraph.testing import simulated
-from volgraph.translators import Afr, Memory
+from volgraph.translators import Memory
 from volgraph.translators.cluster.afr.strict.holds import DOMAIN, Hold
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -300,7 +301,7 @@ async def test_graph_closes_briefly_while_replica_is_fenced():
 
 async def test_mirror_above_stays_complete_while_inner_replica_is_fenced():
     async with servers() as cluster:
-        outer = Afr("outer", [cluster.mirror("x"), Memory("local")])
+        outer = blame_mirror("outer", [cluster.mirror("x"), Memory("local")])
         async with volgraph.open(outer, wait=60, seams=simulated(1, "x", cluster.network)) as volume:
             await anyio.sleep(6)
             await volume.write_bytes("/f", b"old")

@@ -8,8 +8,8 @@ from xml.etree import ElementTree
 
 import pytest
 
+from tests.support.rules import blame_mirror
 from volgraph.testing import CheckFailed, check_consistency
-from volgraph.translators import Afr
 
 STALE_READ = "0 one put x; 1 one loses b; 1 c full; 2 one put x; 3 a dies; 4 one finds b; 9 two get x"
 
@@ -59,7 +59,7 @@ def test_picture_shows_reached_disks_faults_and_violation(store):
 
 def test_later_heal_does_not_count_as_reaching_a_disk():
     scene = "0 one put x; 1 b fails writev; 2 one put x; 3 b well; 60 one get x"
-    played = check_consistency(lambda disks: Afr("m", disks), copies=3, replay=scene).story.played
+    played = check_consistency(lambda disks: blame_mirror("m", disks), copies=3, replay=scene).story.played
     assert played.disks["b"] == "x=x2"
     assert played.reached(played.done[1]) == {"a", "c"}
 

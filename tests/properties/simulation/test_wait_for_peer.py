@@ -9,13 +9,14 @@ import anyio
 import pytest
 
 from tests.support.cases import soak_except
+from tests.support.rules import blame_mirror
 from tests.support.scenarios.serving import MIRROR
 from tests.support.simulation.pairs import SETTLE_SECONDS, put, random_orders, simulate
 from volgraph import testing
 from volgraph.graph import ROOT_GFID, Call, Loc, State
 from volgraph.testing.simulation.cluster import to_brick
 from volgraph.testing.simulation.plan import Fault, Go
-from volgraph.translators import Afr, Client, Memory
+from volgraph.translators import Client, Memory
 from volgraph.translators.cluster.afr.mirror import query, superblock
 from volgraph.translators.cluster.afr.mirror.membership import pair
 from volgraph.translators.protocol.server.session import Session
@@ -350,8 +351,8 @@ def test_rehearsal_suggests_the_option_for_the_wrong_boot_order():
 @simulated
 async def test_mirror_above_continues_while_the_pair_waits(servers):
     links = [to_brick(name) for name in "ab"]
-    inner = Afr("m", links, wait_for_peer=True, self_heal_daemon=False)
-    async with servers.graph("client", Afr("top", [inner, Memory("c")])) as graph:
+    inner = blame_mirror("m", links, wait_for_peer=True, self_heal_daemon=False)
+    async with servers.graph("client", blame_mirror("top", [inner, Memory("c")])) as graph:
         await graph.heard_from_all(5)
         volume = Volume(graph, umask=0o022)
         await servers.do("-b")

@@ -7,6 +7,7 @@ import anyio
 import pytest
 
 from tests.support.cases import soak_except
+from tests.support.rules import blame_plan
 from tests.support.simulation.clusters import TREES
 from tests.support.simulation.schedules import recommended_mirror
 from tests.support.watching import TreeCopy, read_tree
@@ -20,7 +21,9 @@ STACKS = {
     "mirror": TREES["mirror of three"],
     "recommended": recommended_mirror(),
     "tree": TREES["tree of four"],
-    "served-tree": afr("top", served(afr("left", *map(brick, "ab"))), served(afr("right", *map(brick, "cd")))),
+    "served-tree": blame_plan(
+        "top", served(blame_plan("left", *map(brick, "ab"))), served(blame_plan("right", *map(brick, "cd")))
+    ),
     "served-strict": served(afr("mirror", *map(brick, "abc"), strict_writes=True)),
     "pool": unify("pool", *map(brick, "ab"), namespace=brick("n")),
     "pool-of-mirrors": TREES["unify over mirrors"],

@@ -23,6 +23,7 @@ import pytest
 
 from tests.proofs.power_loss.failing_disk import SHORT, FailingDisk
 from tests.support.cases import soak_except
+from tests.support.rules import blame_mirror
 from tests.support.storage.bricks import MODES, running
 from tests.support.storage.posix_cases import CASES, Case, PopulatedBrick, at
 from tests.support.waiting import until
@@ -35,7 +36,7 @@ from volgraph.graph import (
     Seams,
     State,
 )
-from volgraph.translators import Afr, Memory, Posix
+from volgraph.translators import Memory, Posix
 from volgraph.translators.storage.posix.disk.create import Creation
 from volgraph.translators.storage.posix.disk.sidecar import SidecarMetadata
 
@@ -368,7 +369,7 @@ async def failed_start(directory: Path, mode: str, number: int, code: int, done:
     failed = disk.failed
     brick = Posix("brick", directory=str(directory), metadata=mode, io_mode="inline", health_check_interval=0)
     disk.arm(number, code, done)
-    async with Graph(Afr("mirror", [brick, Memory("other")]), seams):
+    async with Graph(blame_mirror("mirror", [brick, Memory("other")]), seams):
         disk.disarm()
         if brick.state is State.DOWN:
             assert str(directory) in brick.down_reason

@@ -7,6 +7,7 @@ import pytest
 
 from tests.proofs.mutants.detectors import majority, mirror, with_fencing
 from tests.support.cases import nightly
+from tests.support.rules import blame_mirror
 from volgraph.graph import Fd
 from volgraph.testing.sweeps.harness import Bench, Replicate, as_coroutine, opened_inline, run_delayed_work, run_inline
 from volgraph.testing.sweeps.injection import OK, REQUEST_LOST, Fate, Moment, Phase
@@ -25,7 +26,7 @@ from volgraph.testing.sweeps.operations import (
     a_file,
 )
 from volgraph.testing.sweeps.sweep import EVERYWHERE, LATE_TOO, Drawn, Given
-from volgraph.translators import Afr, Memory
+from volgraph.translators import Memory
 
 
 def run_trial(bench: Bench, choices: Drawn | Given, chosen: list[Fate], late: bool) -> Sequence[Any]:
@@ -81,7 +82,7 @@ def test_faults_are_injected_after_change_is_acknowledged() -> None:
 @pytest.mark.parametrize(("seconds", "done"), [(4.0, False), (6.0, True)])
 def test_idle_graph_runs_post_op_only_after_its_delay(seconds: float, done: bool) -> None:
     bricks = [Memory("a"), Memory("b")]
-    with opened_inline(Afr("mirror", bricks, self_heal_daemon=False, post_op_delay=5.0)) as graph:
+    with opened_inline(blame_mirror("mirror", bricks, self_heal_daemon=False, post_op_delay=5.0)) as graph:
         fd: Fd = run_inline(a_file(graph.top))
         run_inline(as_coroutine(graph.top.writev(CALL, fd, NEW, 0)))
         run_delayed_work(graph, seconds)

@@ -9,13 +9,14 @@ from tests.proofs import plugin_bugs
 from tests.support.cases import nightly, soak, soak_except
 from tests.support.kit.plugins import CORRECT, Cache, Compressor, NoCase, Store, Stripe, WriteOnce, arguments
 from tests.support.kit.shrinking import no_shrinking as no_shrinking
+from tests.support.rules import blame_mirror
 from tests.support.storage.unprivileged import run_unprivileged, user_directory
 from volgraph import Translator, fail, testing
 from volgraph.graph import Capability, Placement
 from volgraph.testing import CheckFailed, _options, check_translator
 from volgraph.testing.conformance import contracts
 from volgraph.testing.translator import STAGES
-from volgraph.translators import Afr, Shard
+from volgraph.translators import Shard
 from volgraph.translators.base import ChangeHook
 
 STRICT_REPLICA = {"leg-strict", "served-strict"}
@@ -175,7 +176,7 @@ def test_own_entry_in_the_root_can_be_ignored(case):
     [
         ({"factory": None}, "nothing to check"),
         ({"factory": over(Stripe)}, "children=2"),
-        ({"factory": lambda child: Afr("mirror", [Shard("a", [Shard("b", [child])])])}, "placement rule"),
+        ({"factory": lambda child: blame_mirror("mirror", [Shard("a", [Shard("b", [child])])])}, "placement rule"),
         ({"children": 0}, "children=0"),
         ({"without": {"two-client": "a typo"}}, "two-clients"),
         ({"without": ["leg"]}, "reason"),
@@ -236,7 +237,7 @@ def test_directory_stage_passes_for_an_ordinary_user(cls):
 @pytest.mark.usefixtures("no_shrinking")
 def test_short_consistency_search_finds_a_cache_that_ignores_other_clients():
     def stack(disks):
-        return plugin_bugs.CacheIgnoresOtherClients("cache", [Afr("mirror", disks)])
+        return plugin_bugs.CacheIgnoresOtherClients("cache", [blame_mirror("mirror", disks)])
 
     with pytest.raises(CheckFailed, match="two read x1"):
         testing.check_consistency(stack, copies=3, examples=6)

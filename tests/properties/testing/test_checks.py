@@ -10,12 +10,13 @@ import pytest
 
 from tests.support.kit.replica_wrappers import Header, NoJournal
 from tests.support.kit.shrinking import no_shrinking as no_shrinking
+from tests.support.rules import blame_mirror
 from volgraph import Translator, fail, testing
 from volgraph.graph import Capability, ChildDown
 from volgraph.graph.xdata import MISSED_KEY
 from volgraph.testing import CheckFailed, afr, brick, node
 from volgraph.testing.conformance.replicas import errnos, journal
-from volgraph.translators import Afr, Memory, Unify
+from volgraph.translators import Memory, Unify
 from volgraph.translators.common.missed_changes import object_of
 
 # --- one convention ---------------------------------------------------------------------------------------------------
@@ -32,7 +33,7 @@ def over_brick(child):
 
 
 def over_mirror(bricks):
-    return ReversesReads("garbles", [Afr("mirror", bricks)])
+    return ReversesReads("garbles", [blame_mirror("mirror", bricks)])
 
 
 def unsynced(directory):
@@ -86,7 +87,7 @@ def test_every_check_rejects_invalid_arguments(name):
 
 
 def test_stack_containing_mirror_passes_conformance_suite():
-    result = testing.check_conformance(lambda child: Afr("mirror", [Memory("other"), child]), examples=1)
+    result = testing.check_conformance(lambda child: blame_mirror("mirror", [Memory("other"), child]), examples=1)
 
     assert result.contracts > 100
     assert "stat_reports_open_fd_count_in_xdata" in result.inapplicable
@@ -168,7 +169,7 @@ def test_leg_that_breaks_replica_requirement_fails_its_contract(leg, contract, m
 def test_conformance_check_rejects_journal_losing_leg_inside_mirror():
     with pytest.raises(CheckFailed, match="every_replica_of_mirror_stores_journal"):
         testing.check_conformance(
-            lambda child: Afr("mirror", [Memory("a"), NoJournal("leg", [child])]), only=journal.contracts
+            lambda child: blame_mirror("mirror", [Memory("a"), NoJournal("leg", [child])]), only=journal.contracts
         )
 
 

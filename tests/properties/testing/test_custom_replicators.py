@@ -11,12 +11,13 @@ from tests.proofs.quorum_bugs import SmallReadQuorum, replicator
 from tests.support.cases import nightly
 from tests.support.kit.machines import machine_of, mirror
 from tests.support.kit.write_all import WriteAll
+from tests.support.rules import blame_plan
 from tests.support.simulation.toy_replicator import Toy
 from volgraph import Translator, fail, testing
 from volgraph.graph import ROOT_GFID
 from volgraph.graph.admin import Healable
 from volgraph.graph.healing import HealItem, HealReport
-from volgraph.testing import CheckFailed, afr, brick, node
+from volgraph.testing import CheckFailed, brick, node
 from volgraph.testing.replicators import AFR_INVARIANTS
 from volgraph.testing.simulation.plan import Do, Fault, Go, Step
 from volgraph.testing.sweeps.invariants import Majority
@@ -94,7 +95,7 @@ def test_afr_over_replicator_does_not_compare_its_bricks():
             await self.children[1].fsetxattr(call, fd, {"user.private": b"1"})
             return await self.relay(Translator.writev, call, fd, *args)
 
-    tree = afr("mirror", brick("a"), node(Opaque, brick("b"), brick("c")))
+    tree = blame_plan("mirror", brick("a"), node(Opaque, brick("b"), brick("c")))
 
     assert testing.check_simulation(tree, workload=[[CREATE, WRITE]], faults=[], examples=1).runs == 1
 

@@ -4,10 +4,10 @@ from collections.abc import Callable
 
 import pytest
 
+from tests.support.rules import blame_mirror, blame_plan
 from volgraph import Translator, testing
 from volgraph.testing.conformance import contracts
 from volgraph.testing.payloads import as_source
-from volgraph.translators import Afr
 
 
 def translating(table: bytes) -> type[Translator]:
@@ -20,7 +20,7 @@ def translating(table: bytes) -> type[Translator]:
 
 
 def in_mirror(layer: type[Translator]) -> Callable:
-    return lambda disks: layer("layer", [Afr("mirror", disks)])
+    return lambda disks: layer("layer", [blame_mirror("mirror", disks)])
 
 
 def over_brick(layer: type[Translator]) -> Callable:
@@ -28,7 +28,7 @@ def over_brick(layer: type[Translator]) -> Callable:
 
 
 LARGE = [each for each in contracts() if each.title.startswith("large_unaligned")]
-MIRROR = testing.afr("mirror", testing.brick("a"), testing.brick("b"))
+MIRROR = blame_plan("mirror", testing.brick("a"), testing.brick("b"))
 ENTRY_POINTS = {
     "conformance": lambda layer: testing.check_conformance(over_brick(layer), only=LARGE),
     "mirror": lambda layer: testing.check_in_mirror(over_brick(layer), replay="above: write /f 300"),

@@ -6,6 +6,7 @@ import anyio
 import pytest
 
 from tests.support.cases import nightly
+from tests.support.rules import blame_mirror
 from volgraph import SpecError, Translator, testing
 from volgraph.testing import afr, brick, check_translator, node, served
 from volgraph.testing.conformance import contracts
@@ -97,7 +98,7 @@ def test_simulation_compares_the_plaintext_of_encrypted_replicas(tmp_path, layer
 
 
 def pair(child):
-    return Afr("pair", [child, Memory("other")])
+    return blame_mirror("pair", [child, Memory("other")])
 
 
 @pytest.mark.parametrize("stage", ["leg-strict", "served-strict"])

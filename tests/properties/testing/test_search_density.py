@@ -9,6 +9,7 @@ from tests.proofs import chain
 from tests.support.cases import nightly
 from tests.support.kit.machines import machine_of
 from tests.support.kit.shrinking import no_shrinking as no_shrinking
+from tests.support.rules import blame_mirror
 from volgraph.testing import CheckFailed, check_consistency, check_stack
 from volgraph.testing.simulation.consistency import Subject
 from volgraph.testing.simulation.random_scenes import Observed, random_scenes
@@ -25,7 +26,7 @@ def chain_with(transaction=chain.Transaction):
 
 
 def default_over_strict(disks, **options):
-    return Afr("top", [Afr.recommended(f"site{at}", disks[at : at + 3]) for at in (0, 3, 6)], **options)
+    return blame_mirror("top", [Afr.recommended(f"site{at}", disks[at : at + 3]) for at in (0, 3, 6)], **options)
 
 
 def consistency(factory, copies=3, **arguments):

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 import pytest
 
+from tests.support.rules import blame_mirror
 from tests.support.simulation.toy_replicator import Toy
 from volgraph import testing
 from volgraph.graph import Translator
@@ -25,7 +26,6 @@ from volgraph.testing.sweeps.injection import (
 from volgraph.testing.sweeps.invariants import INVARIANTS, Majority
 from volgraph.testing.sweeps.operations import WRITEV
 from volgraph.testing.sweeps.sweep import EVERYWHERE, Drawn, Every, Given, SweepReport, sweep, sweep_heal
-from volgraph.translators import Afr
 
 NO_HEAL = [name for name in INVARIANTS if name != "heal-converges"]
 
@@ -104,7 +104,7 @@ def test_fate_repr_evaluates_to_same_fate() -> None:
 
 
 def test_default_afr_passes_single_fault_sweep() -> None:
-    report = sweep(lambda copies: Afr("mirror", copies), faults_max=1)
+    report = sweep(lambda copies: blame_mirror("mirror", copies), faults_max=1)
 
     assert report.schedules > 30
     assert not report.violations, report
@@ -130,7 +130,7 @@ class OtherCipher(Cipher):
 
 @pytest.mark.parametrize(("search", "faults"), [(sweep, 1), (sweep_heal, 0)])
 def test_sweep_accepts_cipher_above_mirror(search, faults: int) -> None:
-    report = search(lambda copies: Cipher("cipher", [Afr("mirror", copies)]), faults_max=faults)
+    report = search(lambda copies: Cipher("cipher", [blame_mirror("mirror", copies)]), faults_max=faults)
 
     assert not report.violations, report
 
@@ -147,7 +147,9 @@ def test_sweep_detects_bug_below_cipher() -> None:
 @pytest.mark.parametrize("first", [OtherCipher, Translator])
 def test_sweep_refuses_replicas_with_different_encodings(first) -> None:
     with pytest.raises(ValueError, match=r"use check_in_mirror"):
-        sweep(lambda copies: Afr("mirror", [first("one", copies[:1]), Cipher("two", copies[1:])]), faults_max=0)
+        sweep(
+            lambda copies: blame_mirror("mirror", [first("one", copies[:1]), Cipher("two", copies[1:])]), faults_max=0
+        )
 
 
 def test_random_schedules_are_determined_by_seed() -> None:

@@ -13,6 +13,7 @@ import attrs
 import pytest
 
 from tests.support.cluster.path_fops import PathFops
+from tests.support.rules import blame_mirror
 from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import (
     ROOT_GFID,
@@ -216,7 +217,7 @@ async def clients(count: int = 2, copies: int = 2, **options: Any) -> AsyncItera
     options = NO_BACKGROUND | options
     bricks = [Memory(f"m{number}") for number in range(copies)]
     links = [[FaultyLink(f"b{number}", (brick,)) for number, brick in enumerate(bricks)] for _ in range(count)]
-    afrs = [Afr("mirror", each, **options) for each in links]
+    afrs = [blame_mirror("mirror", each, **options) for each in links]
     async with Graph(MultiClientRoot("clients", afrs)) as graph:
         yield [
             Bench(graph, afr, each, bricks, Call(client=f"client-{number}", lk_owner=b"owner%03d" % number))
@@ -232,7 +233,7 @@ async def mirror(
     options = NO_BACKGROUND | options
     bricks = [Memory(f"m{number}") for number in range(count)]
     links = [FaultyLink(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
-    top = Afr("mirror", links, **options)
+    top = blame_mirror("mirror", links, **options)
     async with Graph(top, seams or Seams()) as graph:
         for number in offline:
             links[number].go_down()

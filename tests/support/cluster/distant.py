@@ -6,8 +6,9 @@ import anyio
 import attrs
 
 import volgraph
+from tests.support.rules import blame_mirror
 from volgraph import testing
-from volgraph.translators import Afr, Client, Memory, Server
+from volgraph.translators import Client, Memory, Server
 
 ROUND_TRIP = 0.02
 CLIENTS = ("healer", "other")
@@ -62,7 +63,10 @@ async def distant_mirror(servers="ab", network=None, seed=1):
             children = [
                 Client(f"to-{name}", remote_host=name, remote_port=1, remote_subvolume=name) for name in servers
             ]
-            top, seams = Afr("mirror", children, self_heal_daemon=False), testing.simulated(seed, host, network)
+            top, seams = (
+                blame_mirror("mirror", children, self_heal_daemon=False),
+                testing.simulated(seed, host, network),
+            )
             volumes.append(await stack.enter_async_context(volgraph.open(top, seams=seams, wait=100)))
             await anyio.sleep(2)
         await volumes[0].mkdir("/d")

@@ -11,8 +11,9 @@ import attrs
 
 from tests.support.cluster.path_fops import PathFops
 from tests.support.cluster.unify_bench import FaultPlan, FaultyBrick, error_of
+from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Fd, Graph
-from volgraph.translators import Afr, Distribute, Memory
+from volgraph.translators import Distribute, Memory
 from volgraph.translators.cluster.distribute.dir_heal import layout_of
 from volgraph.translators.cluster.distribute.layout import LAYOUT_KEY, LINKTO_KEY, Range, child_for, is_complete
 from volgraph.translators.cluster.distribute.members import MDS_KEY
@@ -131,7 +132,7 @@ async def over_mirrors(disks: list[Disks], plan: FaultPlan | None = None) -> Asy
             FaultyBrick(f"{child}{copy}", (Memory(f"m{child}{copy}", store=store),), plan=plan)
             for copy, store in enumerate(copies)
         ]
-        mirrors.append(Afr(f"c{child}", children, self_heal_daemon=False, known_children=False))
+        mirrors.append(blame_mirror(f"c{child}", children, self_heal_daemon=False, known_children=False))
     async with Graph(Distribute("dht", mirrors)) as graph:
         yield Bench(graph, graph.top, mirrors, disks, plan)  # type: ignore[arg-type]
 

@@ -9,6 +9,7 @@ from typing import NamedTuple
 import anyio
 import attrs
 
+from tests.support.rules import blame_mirror
 from tests.support.storage.memory_stores import copied
 from volgraph import Graph, Volume
 from volgraph.admin import without_self_heal
@@ -159,11 +160,11 @@ class Bricks:
 
 
 def mirror_of_two(bricks):
-    return Afr("mirror", bricks.link_each("ab"))
+    return blame_mirror("mirror", bricks.link_each("ab"))
 
 
 def mirror_of_three(bricks):
-    return Afr("mirror", bricks.link_each("abc"))
+    return blame_mirror("mirror", bricks.link_each("abc"))
 
 
 def strict_mirror(bricks):
@@ -171,7 +172,7 @@ def strict_mirror(bricks):
 
 
 def nested_mirror(bricks):
-    return Afr("mirror", [bricks.link("a"), Afr("inner", bricks.link_each("cb"))])
+    return blame_mirror("mirror", [bricks.link("a"), blame_mirror("inner", bricks.link_each("cb"))])
 
 
 def pool(bricks):
@@ -179,12 +180,12 @@ def pool(bricks):
 
 
 def mirror_over_pool(bricks):
-    return Afr("mirror", [bricks.link("a"), pool(bricks)])
+    return blame_mirror("mirror", [bricks.link("a"), pool(bricks)])
 
 
 def mirror_over_served_pool(bricks):
     client = Client("pool", remote_host="server", remote_port=PORT, remote_subvolume="pool")
-    return Afr("mirror", [bricks.link("a"), client])
+    return blame_mirror("mirror", [bricks.link("a"), client])
 
 
 def follower(bricks):

@@ -5,6 +5,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from tests.support.cluster.bench import Bench, FaultyLink, afr_of
+from tests.support.rules import blame_mirror
 from volgraph.graph import (
     ROOT_GFID,
     Graph,
@@ -26,7 +27,7 @@ async def mirror_of_stores(
     options.setdefault("self_heal_daemon", False)
     bricks = [Memory(f"m{number}", store=store) for number, store in enumerate(stores)]
     links = [FaultyLink(f"b{number}", (brick,), reachable=number not in offline) for number, brick in enumerate(bricks)]
-    top = Afr("mirror", links, **options)
+    top = blame_mirror("mirror", links, **options)
     async with Graph(top) as graph:
         yield Bench(graph, top, links, bricks)
 

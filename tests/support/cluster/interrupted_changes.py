@@ -7,10 +7,11 @@ from stat import S_ISDIR
 import anyio
 
 import volgraph
+from tests.support.rules import blame_mirror
 from volgraph import testing
 from volgraph.graph import Graph
 from volgraph.graph.host import errorcode
-from volgraph.translators import Afr, Client, Memory, Server
+from volgraph.translators import Client, Memory, Server
 
 
 async def try_step(vol, step):
@@ -51,7 +52,7 @@ async def two_clients(servers, eager=("auto", "auto")):
         volumes = []
         for host, lock in zip(("dying", "living"), eager, strict=True):
             children = [PatchableClient(f"to-{n}", remote_host=n, remote_port=1, remote_subvolume=n) for n in servers]
-            mirror = Afr("mirror", children, self_heal_daemon=False, eager_entry_lock=lock)
+            mirror = blame_mirror("mirror", children, self_heal_daemon=False, eager_entry_lock=lock)
             opening = volgraph.open(mirror, seams=testing.simulated(1, host, network), wait=100)
             volumes.append(await opened.enter_async_context(opening))
         yield network, bricks, *volumes

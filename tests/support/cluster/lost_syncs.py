@@ -6,6 +6,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 import anyio
 
 import volgraph
+from tests.support.rules import blame_mirror
 from volgraph.testing import SimNetwork, simulated
 from volgraph.translators import Afr, Client, Memory, Server
 
@@ -26,7 +27,7 @@ class Hosts:
 
     async def serve(self):
         for host, bricks in self.bricks.items():
-            top = Afr(host, bricks) if len(bricks) > 1 else bricks[0]
+            top = blame_mirror(host, bricks) if len(bricks) > 1 else bricks[0]
             server = Server("server", [top], listen_port=24007, auth={host: "*"})
             await self.stack.enter_async_context(volgraph.Graph(server, simulated(1, host, self.network)))
 

@@ -9,9 +9,10 @@ import attrs
 import pytest
 
 import volgraph
+from tests.support.rules import blame_mirror
 from volgraph.graph import FOPS, Translator
 from volgraph.testing import SimNetwork, simulated
-from volgraph.translators import Afr, Client, Memory, Server
+from volgraph.translators import Client, Memory, Server
 
 PORT = 24007
 
@@ -42,7 +43,7 @@ class Tree:
             child = f"{name}{number}"
             node = await self.mirror(child, (depth - 1, depth - 1)) if depth else Memory(child)
             children.append(await self.serve(node))
-        return Afr(name, children, **options)
+        return blame_mirror(name, children, **options)
 
     async def open(self, top: Translator, host: str = "client") -> None:
         self.nodes[top.name] = top

@@ -11,13 +11,14 @@ import attrs
 
 import volgraph
 from tests.support.cluster.served_tree import empty_tree
+from tests.support.rules import blame_mirror
 from volgraph.testing import OK, REQUEST_LOST, FaultInjector, SimNetwork, failing
-from volgraph.translators import Afr, Memory, Shard
+from volgraph.translators import Memory, Shard
 
 
 def mirror(name, children, **options):
     """Return a mirror that reads its first replica, and heals only when a call needs it."""
-    return Afr(name, children, **{"read_subvolume": children[0].name, "self_heal_daemon": False, **options})
+    return blame_mirror(name, children, **{"read_subvolume": children[0].name, "self_heal_daemon": False, **options})
 
 
 BLOCK_BYTES = 1 << 16

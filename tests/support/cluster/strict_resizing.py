@@ -8,9 +8,10 @@ import attrs
 
 import volgraph
 from tests.proofs.mutants.detectors import require
+from tests.support.rules import blame_mirror
 from tests.support.simulation.silence import Cluster, servers
 from volgraph import testing
-from volgraph.translators import Afr, Client
+from volgraph.translators import Client
 from volgraph.translators.cluster.afr.strict import reconfigure
 
 
@@ -34,7 +35,7 @@ class Resizable:
     def mirror(self, names, **options):
         links = [Client(name, remote_host=name, remote_port=24007, remote_subvolume=name) for name in names]
         options = {"strict_writes": True, "strict_reads": True, "self_heal_daemon": False, **options}
-        return Afr("mirror", links, **options)
+        return blame_mirror("mirror", links, **options)
 
     def opening(self, names, host="", **options):
         return volgraph.open(self.mirror(names, **options), wait=20, seams=self.seams(host))

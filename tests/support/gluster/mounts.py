@@ -22,8 +22,8 @@ import pytest
 from tests.support.cases import soak_except
 from tests.support.gluster.our_server import start_process
 from tests.support.gluster.volfiles import Option, volume
+from tests.support.rules import STRICT
 from tests.support.waiting import wait_until
-from volgraph.translators.cluster.afr import recommended_options
 
 TIMEOUT_SECONDS = 90.0
 NEW_MIRROR_MESSAGE = (
@@ -43,7 +43,7 @@ def afr_volume(name: str, children: str) -> str:
 
 def recommended_volume(more: Mapping[str, Option] | None = None, *, over_servers: bool) -> str:
     """Return the recommended mirror of a, b and c, which is named `mirror`. `more` are further options."""
-    return volume("mirror", "cluster/afr", {**recommended_options(over_servers=over_servers), **(more or {})}, *"abc")
+    return volume("mirror", "cluster/afr", {**STRICT, **(more or {})}, *"abc")
 
 
 MIRROR = bricks("ab") + afr_volume("mirror", "ab")

@@ -1,11 +1,12 @@
 """The stacks that histories run on. Every brick and every inner node is a server."""
 
-from volgraph.testing import Tree, afr, brick, served
+from tests.support.rules import blame_plan
+from volgraph.testing import Tree, brick, served
 
 
 def mirror(name: str, *children: Tree) -> Tree:
     """An afr with the default quorum, which keeps a pair available when either replica is offline."""
-    return afr(name, *children, quorum="auto" if len(children) > 2 else "none")
+    return blame_plan(name, *children, quorum="auto" if len(children) > 2 else "none")
 
 
 def tiered(depth: int, name: str = "n", full: bool = True) -> Tree:

@@ -4,10 +4,10 @@ import hashlib
 import zlib
 from unittest import mock
 
+from tests.support.rules import blame_mirror
 from volgraph import Translator
 from volgraph.graph import Changed, Checksums, Written
 from volgraph.testing import StackMachine
-from volgraph.translators import Afr
 from volgraph.translators.cluster.afr.default import rules
 from volgraph.translators.cluster.afr.default.heal import context
 
@@ -64,7 +64,7 @@ def machine_of(factory, names="ab"):
 
 
 def mirror(bricks):
-    return Afr("mirror", bricks)
+    return blame_mirror("mirror", bricks)
 
 
 def above(plugin):

@@ -7,6 +7,7 @@ from typing import Any
 from hypothesis import strategies as st
 
 from tests.support.cluster.bench import Bench, FaultyLink
+from tests.support.rules import blame_mirror
 from volgraph.graph import Graph, Translator
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.storage.memory import Memory
@@ -29,17 +30,17 @@ def changes(names: Sequence[str]) -> list[st.SearchStrategy[Step]]:
 
 
 def two(bricks: list[FaultyLink]) -> Translator:
-    return Afr("top", bricks[:2], self_heal_daemon=False)
+    return blame_mirror("top", bricks[:2], self_heal_daemon=False)
 
 
 def three(bricks: list[FaultyLink]) -> Translator:
-    return Afr("top", bricks[:3], self_heal_daemon=False)
+    return blame_mirror("top", bricks[:3], self_heal_daemon=False)
 
 
 def tree(bricks: list[FaultyLink]) -> Translator:
-    left = Afr("left", bricks[:2], self_heal_daemon=False, known_children=False)
-    right = Afr("right", bricks[2:4], self_heal_daemon=False, known_children=False)
-    return Afr("top", [left, right], self_heal_daemon=False, known_children=False)
+    left = blame_mirror("left", bricks[:2], self_heal_daemon=False, known_children=False)
+    right = blame_mirror("right", bricks[2:4], self_heal_daemon=False, known_children=False)
+    return blame_mirror("top", [left, right], self_heal_daemon=False, known_children=False)
 
 
 async def attempt(bench: Bench, step: Step) -> int:

@@ -13,8 +13,9 @@ from typing import Any
 import anyio
 
 import volgraph
+from tests.support.rules import blame_mirror
 from volgraph import testing
-from volgraph.translators import Afr, Posix
+from volgraph.translators import Posix
 
 RANDOM = re.compile("[0-9a-f]{32}")
 """The random part of the name that the healer gives to a displaced entry."""
@@ -89,7 +90,7 @@ def run_steps(
     found: list[object] = []
 
     async def main() -> None:
-        top = Afr("mirror", [Posix(brick.name, directory=str(brick)) for brick in bricks])
+        top = blame_mirror("mirror", [Posix(brick.name, directory=str(brick)) for brick in bricks])
         async with volgraph.open(top, seams=testing.simulated(seed)) as vol:
             if not batched:
                 vol.graph.options.disabled_features = frozenset({"resolve"})

@@ -13,6 +13,7 @@ from tests.support.models.directory_mutants import (
     TruncateKeepsData,
 )
 from tests.support.protocol.wired import wired
+from tests.support.rules import blame_mirror
 from tests.support.storage.bricks import MODES
 from tests.support.storage.unprivileged import run_unprivileged
 from tests.support.strict_stacks import strict_volume
@@ -59,12 +60,14 @@ STACKS: dict[str, Stack] = {
     "posix, threads": lambda bricks: bricks.posix(io_mode="worker"),
     "posix below locks, index and trace": lambda bricks: Trace("t", [Locks("l", [Index("i", [bricks.posix()])])]),
     "posix behind client and server": lambda bricks: wired(bricks.posix()),
-    "afr of two": lambda bricks: Afr("mirror", [bricks.posix(), bricks.posix()]),
-    "afr of three with two copies": lambda bricks: Afr(
+    "afr of two": lambda bricks: blame_mirror("mirror", [bricks.posix(), bricks.posix()]),
+    "afr of three with two copies": lambda bricks: blame_mirror(
         "mirror", [bricks.posix(), Memory("b"), bricks.posix()], replicate="*:2"
     ),
-    "afr of two behind clients and servers": lambda bricks: Afr("mirror", [wired(bricks.posix(), n) for n in "12"]),
-    "afr of three, one goes offline": lambda bricks: Afr(
+    "afr of two behind clients and servers": lambda bricks: blame_mirror(
+        "mirror", [wired(bricks.posix(), n) for n in "12"]
+    ),
+    "afr of three, one goes offline": lambda bricks: blame_mirror(
         "m", [bricks.posix(), going_offline("fall", [Memory("b")]), bricks.posix()]
     ),
     "unify": lambda bricks: Unify("all", [bricks.posix(), bricks.posix()], namespace=bricks.posix()),

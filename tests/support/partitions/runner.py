@@ -39,10 +39,10 @@ from tests.support.partitions.workloads import (
     value_in,
 )
 from tests.support.paths import ROOT
+from tests.support.rules import STRICT
 from tests.support.scenarios.serving import ServerProcess
 from tests.support.waiting import HANG_SECONDS
 from volgraph.testing.simulation.progress import Downtime
-from volgraph.translators.cluster.afr import recommended_options
 
 PING_TIMEOUT = 2
 LOCK_GRACE = 3
@@ -76,7 +76,7 @@ class Plan:
 
     def recommended(self):
         """Return this plan for the recommended mirror. Its own `options` take precedence."""
-        options = recommended_options(over_servers=True) | dict(each.split(maxsplit=1) for each in self.options)
+        options = dict(STRICT) | dict(each.split(maxsplit=1) for each in self.options)
         reads, writes = (options.pop(key) == "on" for key in ("strict-reads", "strict-writes"))
         lines = tuple(f"{key} {value}" for key, value in options.items())
         return attrs.evolve(self, strict_reads=reads, strict_writes=writes, options=lines)

@@ -8,9 +8,10 @@ import anyio
 
 import volgraph
 from benchmarks.tiers import LimitedUplinks
+from tests.support.rules import blame_mirror
 from volgraph.testing import SimNetwork, run, simulated
 from volgraph.testing.runtime.network import now
-from volgraph.translators import Afr, Client, Memory, Server
+from volgraph.translators import Client, Memory, Server
 
 MIB = 1 << 20
 GIGABIT = 125e6
@@ -43,7 +44,7 @@ def simulate(main, seed=1):
 
 
 def mirror(clients):
-    return Afr("mirror", clients, self_heal_daemon=False)
+    return blame_mirror("mirror", clients, self_heal_daemon=False)
 
 
 @asynccontextmanager

@@ -9,11 +9,12 @@ import pytest
 
 import volgraph
 from tests.support.protocol.simulated import CALL
+from tests.support.rules import blame_mirror
 from volgraph import testing
 from volgraph.graph import ROOT_GFID, Call, Gfid, Graph, Loc
 from volgraph.graph.features import PathHint
 from volgraph.graph.xdata import PATH_HINT_KEY
-from volgraph.translators import Afr, Client, Memory, Server
+from volgraph.translators import Client, Memory, Server
 from volgraph.translators.protocol.client.connection import Calls
 from volgraph.translators.protocol.wire.extensions import RESOLVE, read_paths
 from volgraph.translators.protocol.wire.procedures import PROCEDURES
@@ -45,7 +46,7 @@ async def served(network: testing.SimNetwork, *clients: str) -> AsyncIterator[li
         volumes = []
         for host in clients:
             children = [Client(f"to-{n}", remote_host=n, remote_port=1, remote_subvolume=n) for n in "ab"]
-            mirror = Afr("mirror", children, self_heal_daemon=False)
+            mirror = blame_mirror("mirror", children, self_heal_daemon=False)
             opening = volgraph.open(mirror, seams=testing.simulated(1, host, network), wait=100)
             volumes.append(await opened.enter_async_context(opening))
         yield volumes

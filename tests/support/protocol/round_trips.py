@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager
 import anyio
 
 from tests.support.protocol.fixed_latency import FixedLatencyNetwork
+from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, Call, Graph, Loc, Seams
 from volgraph.testing.runtime.network import simulated
 from volgraph.translators import Afr, Client, Memory, Server
@@ -32,7 +33,7 @@ async def remote_mirror(**options: object) -> AsyncIterator[tuple[Afr, list[Memo
             Client(brick.name, remote_host="far", remote_port=port, remote_subvolume=brick.name)
             for port, brick in enumerate(bricks, 7000)
         ]
-        mirror = Afr("mirror", replicas, **{"self_heal_daemon": False, **options})
+        mirror = blame_mirror("mirror", replicas, **{"self_heal_daemon": False, **options})
         async with Graph(mirror, seams()) as graph:
             assert await graph.up(60)
             await anyio.sleep(120)  # until the replica identities and first generation numbers are stored

@@ -9,9 +9,10 @@ import anyio.abc
 import attrs
 
 import volgraph
+from tests.support.rules import blame_mirror
 from volgraph.graph import Graph, Translator
 from volgraph.testing import SimNetwork, simulated
-from volgraph.translators import Afr, Client, Memory, Server
+from volgraph.translators import Client, Memory, Server
 
 PORT = 24007
 
@@ -48,7 +49,7 @@ class Site:
         for side in "01":
             await self.serve(await self.tree(name + side, depth - 1, **options))
         await anyio.sleep(2)
-        return Afr(name, [client(name + side) for side in "01"], **options)
+        return blame_mirror(name, [client(name + side) for side in "01"], **options)
 
     def open(self, top: Translator, wait: float | None = None) -> Any:
         return volgraph.open(top, wait=wait, seams=simulated(1, "client", self.network))

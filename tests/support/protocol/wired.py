@@ -7,10 +7,11 @@ from typing import Any, ClassVar, Concatenate
 import attrs
 
 import volgraph
+from tests.support.rules import blame_mirror
 from tests.support.waiting import HANG_SECONDS, until
 from volgraph.graph import ChildDown, ChildUp, Event, Graph, Translator
 from volgraph.graph.features import Features
-from volgraph.translators import Afr, Client, Server
+from volgraph.translators import Client, Server
 
 
 @attrs.define(eq=False, repr=False)
@@ -71,7 +72,7 @@ async def mirror_over(bricks, served, **options):
             await stack.enter_async_context(Graph(server))
             address = {"remote_host": "127.0.0.1", "remote_port": server.port, "remote_subvolume": brick.name}
             replicas.append(Client(brick.name, reconnect_interval=0.02, **address))
-        mirror = Afr("mirror", replicas, self_heal_daemon=False, **options)
+        mirror = blame_mirror("mirror", replicas, self_heal_daemon=False, **options)
         async with volgraph.open(mirror, wait=HANG_SECONDS) as vol:
             await until(lambda: len(mirror.replicas.up) == len(bricks))
             yield vol

@@ -9,8 +9,9 @@ import signal
 import sys
 
 import volgraph
+from tests.support.rules import blame_mirror
 from volgraph.testing.sweeps.injection import OK, Fate, FaultInjector, Moment
-from volgraph.translators import Afr, Posix
+from volgraph.translators import Posix
 
 
 def main(a: str, b: str, metadata: str, changes: str) -> None:
@@ -23,7 +24,7 @@ def main(a: str, b: str, metadata: str, changes: str) -> None:
 
     source = Posix("a", directory=os.path.abspath(a), metadata=metadata)
     sink = FaultInjector("b", [Posix("disk", directory=os.path.abspath(b), metadata=metadata)], decide=kill_at_limit)
-    with volgraph.open_sync(Afr("mirror", [source, sink])) as vol:
+    with volgraph.open_sync(blame_mirror("mirror", [source, sink])) as vol:
         vol.heal(accept="b")
 
 

@@ -1,7 +1,8 @@
 """A mirror in use while a directory is moved out of band on one brick."""
 
 import volgraph
-from volgraph.translators import Afr, Posix
+from tests.support.rules import blame_mirror
+from volgraph.translators import Posix
 
 BEFORE = {"f": b"first", "s/g": b"second", "s/same": b"same"}
 AFTER = {"f": b"FIRST", "s/g": b"SECOND!", "s/same": b"same", "s/new": b"new"}
@@ -9,7 +10,9 @@ AFTER = {"f": b"FIRST", "s/g": b"SECOND!", "s/same": b"same", "s/new": b"new"}
 
 def opened(disks, mode, **options):
     bricks = [Posix(disk.name, directory=str(disk), metadata=mode) for disk in disks]
-    return volgraph.open_sync(Afr("mirror", bricks, self_heal_daemon=False, **options) if bricks[1:] else bricks[0])
+    return volgraph.open_sync(
+        blame_mirror("mirror", bricks, self_heal_daemon=False, **options) if bricks[1:] else bricks[0]
+    )
 
 
 def in_use(stack, disks, mode, is_running, out_of_band):

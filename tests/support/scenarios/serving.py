@@ -14,6 +14,7 @@ import anyio
 import attrs
 
 from tests.support.forked.process import start_python
+from tests.support.rules import blame_mirror
 from tests.support.waiting import HANG_SECONDS
 from volgraph import Volume, connect_sync, to_spec
 from volgraph.graph import State
@@ -151,7 +152,7 @@ def client(name: str, server: ServerProcess, volume: str = "brick", timeout: flo
 
 def client_mirror(*servers: ServerProcess, **options: object) -> Afr:
     """Return an afr over one client per served brick. The clients are named c1, c2 and so on."""
-    return Afr("mirror", [client(f"c{number}", server) for number, server in enumerate(servers, 1)], **options)
+    return blame_mirror("mirror", [client(f"c{number}", server) for number, server in enumerate(servers, 1)], **options)
 
 
 @contextmanager

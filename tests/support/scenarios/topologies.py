@@ -5,6 +5,7 @@ from pathlib import Path
 
 import attrs
 
+from tests.support.rules import blame_mirror
 from tests.support.scenarios.brick_contents import (
     Contents,
     contents,
@@ -31,7 +32,7 @@ class Topology:
 
 
 def mirror(bricks: Bricks) -> Translator:
-    return Afr("mirror", [bricks["a"], bricks["b"]])
+    return blame_mirror("mirror", [bricks["a"], bricks["b"]])
 
 
 def recommended(bricks: Bricks) -> Translator:
@@ -39,19 +40,22 @@ def recommended(bricks: Bricks) -> Translator:
 
 
 def binary_tree(bricks: Bricks) -> Translator:
-    left, right = Afr("left", [bricks["a"], bricks["b"]]), Afr("right", [bricks["c"], bricks["d"]])
-    return Afr("everywhere", [left, right])
+    left, right = blame_mirror("left", [bricks["a"], bricks["b"]]), blame_mirror("right", [bricks["c"], bricks["d"]])
+    return blame_mirror("everywhere", [left, right])
 
 
 def unify_over_mirrors(bricks: Bricks) -> Translator:
-    first, second = Afr("first", [bricks["a"], bricks["b"]]), Afr("second", [bricks["c"], bricks["d"]])
-    return Unify("all", [first, second], namespace=Afr("names", [bricks["m"], bricks["n"]]))
+    first, second = (
+        blame_mirror("first", [bricks["a"], bricks["b"]]),
+        blame_mirror("second", [bricks["c"], bricks["d"]]),
+    )
+    return Unify("all", [first, second], namespace=blame_mirror("names", [bricks["m"], bricks["n"]]))
 
 
 def mirror_of_unifies(bricks: Bricks) -> Translator:
     left = Unify("left", [bricks["a"], bricks["b"]], namespace=bricks["m"])
     right = Unify("right", [bricks["c"], bricks["d"]], namespace=bricks["n"])
-    return Afr("mirror", [left, right])
+    return blame_mirror("mirror", [left, right])
 
 
 # --- what must be equal ------------------------------------------------------------------------------------------

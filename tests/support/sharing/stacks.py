@@ -9,6 +9,7 @@ import attrs
 
 from tests.support.gluster.glusterd import is_alive
 from tests.support.paths import ROOT
+from tests.support.rules import blame_mirror
 from tests.support.waiting import wait_until
 from volgraph import Translator
 from volgraph.translators import Afr, Client, Posix
@@ -59,7 +60,7 @@ def with_password(directory):
     remote = Client(
         "remote", remote_host="127.0.0.1", remote_port=port, remote_subvolume="b", username="me", password=PASSWORD
     )
-    return Afr("mirror", [Posix("a", directory=Path(directory, "a")), remote])
+    return blame_mirror("mirror", [Posix("a", directory=Path(directory, "a")), remote])
 
 
 def built_by(factory):

@@ -7,10 +7,11 @@ from unittest import mock
 import anyio
 
 import volgraph
+from tests.support.rules import blame_mirror
 from volgraph.graph import Graph
 from volgraph.graph.runtime import seams
 from volgraph.testing.runtime.network import SimNetwork, simulated
-from volgraph.translators import Afr, Client, Memory, Server
+from volgraph.translators import Client, Memory, Server
 
 
 @asynccontextmanager
@@ -26,8 +27,8 @@ async def skewed_servers(*skews):
             for name in names
         ]
         if nested:
-            children = [Afr("left", children[:2]), Afr("right", children[2:])]
-        return volgraph.open(Afr("mirror", children, **options), seams=simulated(1, host, network))
+            children = [blame_mirror("left", children[:2]), blame_mirror("right", children[2:])]
+        return volgraph.open(blame_mirror("mirror", children, **options), seams=simulated(1, host, network))
 
     async with AsyncExitStack() as stack:
         for number, skew in enumerate(skews):

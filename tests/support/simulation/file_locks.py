@@ -8,9 +8,9 @@ from contextlib import asynccontextmanager, suppress
 
 import anyio
 
+from tests.support.rules import STRICT
 from tests.support.simulation.silence import servers
 from volgraph.graph import Flock, LockCommand, LockType
-from volgraph.translators.cluster.afr import recommended_options
 from volgraph.translators.protocol.client.locks import wire_owner
 
 READ, WRITE, UNLOCK = LockType
@@ -18,7 +18,7 @@ PATH = "/f"
 WIDTH = 8
 TCP_SECONDS = 42
 """How long a connection survives a silent link, as the real sockets are configured."""
-LAGGARD_SECONDS = float(recommended_options(over_servers=True)["laggard-timeout"])
+LAGGARD_SECONDS = float(dict(STRICT)["laggard-timeout"])
 
 
 @asynccontextmanager

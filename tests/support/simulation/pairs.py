@@ -6,11 +6,11 @@ from contextlib import asynccontextmanager, suppress
 
 import anyio
 
+from tests.support.rules import blame_mirror
 from volgraph.graph import State
 from volgraph.testing.runtime.loop import run
 from volgraph.testing.simulation.cluster import Cluster, to_brick
 from volgraph.testing.simulation.plan import AFR, Tree, brick
-from volgraph.translators import Afr
 from volgraph.translators.cluster.afr.mirror import superblock
 from volgraph.volume import Volume
 
@@ -26,7 +26,9 @@ class Servers(Cluster):
     def client(self, host):
         options = {**self.options, **self.options_of.get(host, {})}
         interval = options.pop("reconnect", 1)
-        return self.graph(host, Afr("m", [to_brick(name, reconnect_interval=interval) for name in "ab"], **options))
+        return self.graph(
+            host, blame_mirror("m", [to_brick(name, reconnect_interval=interval) for name in "ab"], **options)
+        )
 
     @asynccontextmanager
     async def opened(self, host="client", **options):

@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 import anyio
 
 import volgraph
+from tests.support.rules import blame_mirror
 from volgraph.graph import (
     ROOT_GFID,
     Call,
@@ -24,7 +25,7 @@ from volgraph.graph import (
     XattropKind,
 )
 from volgraph.testing import FaultInjector, run, simulated
-from volgraph.translators import Afr, Memory
+from volgraph.translators import Memory
 
 ZEROS = {"trusted.afr.upper-client-0": bytes(12)}
 NEW = Call(xdata={"gfid-req": Gfid(b"n" * 16)})
@@ -72,7 +73,7 @@ async def unexpected_results(node, gfid, fops):
 def site(name, nodes, count=2, **options):
     names = [f"{name}{number + 1}" for number in range(count)]
     nodes |= {each: FaultInjector(each, [Memory(f"disk-{each}")]) for each in names}
-    return Afr(f"site-{name}", [nodes[each] for each in names], self_heal_daemon=False, **options)
+    return blame_mirror(f"site-{name}", [nodes[each] for each in names], self_heal_daemon=False, **options)
 
 
 @asynccontextmanager
@@ -135,7 +136,7 @@ def upper_heal_does_not_restore_removed_object(missed, count=2, **options):
         nodes = {}
         for name in "ab":
             nodes[name] = FaultInjector(name, [site(name, nodes, count, **options)])
-        top = Afr("top", [nodes["a"], nodes["b"]], self_heal_daemon=False)
+        top = blame_mirror("top", [nodes["a"], nodes["b"]], self_heal_daemon=False)
         async with volgraph.open(top, seams=simulated(1)) as vol:
             await (vol.symlink("target", "/old") if missed == "symlink rename" else vol.write_bytes("/old", b"one"))
             gfid = await gfid_of(top, "/old")

@@ -6,10 +6,11 @@ import anyio
 
 import volgraph
 from tests.proofs.mutants.clients import mirror_clients
+from tests.support.rules import blame_mirror
 from tests.support.status import messages
 from volgraph import testing
 from volgraph.graph import ROOT_GFID, Call, Loc
-from volgraph.translators import Afr, Client, Memory, Server
+from volgraph.translators import Client, Memory, Server
 from volgraph.translators.cluster.afr.strict.holds import Hold
 from volgraph.translators.cluster.afr.strict.rules import Record
 from volgraph.translators.common.parking import RECORD_KEY
@@ -31,7 +32,7 @@ class Cluster:
             for name in self.bricks
         ]
         options = {"strict_writes": True, "strict_reads": True, "laggard_timeout": TIMEOUT, **options}
-        self.mirrors[host] = Afr("mirror", links, **options)
+        self.mirrors[host] = blame_mirror("mirror", links, **options)
         return self.mirrors[host]
 
     def opening(self, host, **options):

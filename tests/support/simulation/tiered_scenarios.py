@@ -14,10 +14,11 @@ import anyio
 import volgraph
 from tests.support.cluster.bench import FaultyLink
 from tests.support.cluster.served_tree import PORT, contents_of_bricks, empty_tree, put, served_tree
+from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc, XattropKind, fail
 from volgraph.graph.xdata import DRIFT_KEY, UNCHANGED
 from volgraph.testing import run, simulated
-from volgraph.translators import Afr, Memory, Server
+from volgraph.translators import Memory, Server
 from volgraph.translators.cluster.afr.mirror import scan
 from volgraph.translators.cluster.afr.mirror.changelog import Kind, packed, unpacked
 from volgraph.translators.protocol.server.extensions import ServedChain
@@ -102,7 +103,11 @@ def write_bypassing_outer_mirror_counts_as_edit(through, verify):
             await put(tree.vol, "/log", "w", b"text")
             async with tree.offline("n0"):
                 await tree.vol.unlink("/log")
-                site = tree.client("n0") if through == "its server" else Afr("n0", [*map(tree.client, ("n00", "n01"))])
+                site = (
+                    tree.client("n0")
+                    if through == "its server"
+                    else blame_mirror("n0", [*map(tree.client, ("n00", "n01"))])
+                )
                 async with volgraph.open(site, wait=60, seams=simulated(2, "local user", tree.network)) as local:
                     await put(local, "/log", "a", b", edited")
                 await anyio.sleep(10)
@@ -119,7 +124,7 @@ def stamped_write_newer_than_its_blame_is_kept():
     async def main():
         a, b = Memory("a"), Memory("b")
         to_a = FaultyLink("to-a", [a])
-        async with volgraph.open(Afr("m", [to_a, b], self_heal_daemon=False), seams=simulated(1)) as vol:
+        async with volgraph.open(blame_mirror("m", [to_a, b], self_heal_daemon=False), seams=simulated(1)) as vol:
             await put(vol, "/log", "w", b"first")
             to_a.go_down()
             await put(vol, "/log", "a", b", second")
@@ -203,7 +208,7 @@ FLAG = "trusted.afr.top.dirty"
 async def inner_mirror(replicas):
     """A mirror with one file, its bricks, and the location of the file."""
     bricks = [Memory(f"m{number}") for number in range(replicas)]
-    inner = Afr("inner", [FaultyLink(f"s{each.name}", [each]) for each in bricks], self_heal_daemon=False)
+    inner = blame_mirror("inner", [FaultyLink(f"s{each.name}", [each]) for each in bricks], self_heal_daemon=False)
     async with volgraph.open(inner, seams=simulated(1)) as vol:
         await put(vol, "/f")
         yield inner, bricks, Loc((await inner.lookup(Call(), at(b"f"))).iatt.gfid)
@@ -252,7 +257,7 @@ def inner_mirror_settles_interrupted_write_before_outer_heal(ahead):
         async with empty_tree() as tree:
             left = await tree.serve(await tree.mirror("n0", (0, 0), self_heal_daemon=False))
             right = await tree.serve(await tree.mirror("n1", (0, 0)))
-            await tree.open(Afr("n", [left, right], self_heal_daemon=False))
+            await tree.open(blame_mirror("n", [left, right], self_heal_daemon=False))
             await put(tree.vol, "/f", "w", b"old")
             await anyio.sleep(60)
             loc = Loc((await left.lookup(Call(), at(b"f"))).iatt.gfid)
@@ -304,7 +309,7 @@ def inner_mirrors_heal_first_after_total_power_loss():
     async def main():
         async with empty_tree() as tree:
             sites = [await tree.serve(await tree.mirror(name, (0, 0), self_heal_daemon=False)) for name in ("n0", "n1")]
-            await tree.open(Afr("n", sites, self_heal_daemon=False))
+            await tree.open(blame_mirror("n", sites, self_heal_daemon=False))
             await put(tree.vol, "/f", "w", b"old")
             await anyio.sleep(60)
             gfid = (await sites[0].lookup(Call(), at(b"f"))).iatt.gfid
@@ -338,8 +343,8 @@ def diverged_pair_is_not_mistaken_for_restored_backup(served, last):
                     FaultyLink(f"to-{name}", [Memory(name, store=stores[name])], reachable=name != offline)
                     for name in "ab"
                 ]
-                inner = Afr("pair", pair)
-                top = Afr("n", [await tree.serve(inner) if served else inner, Memory("c", store=stores["c"])])
+                inner = blame_mirror("pair", pair)
+                top = blame_mirror("n", [await tree.serve(inner) if served else inner, Memory("c", store=stores["c"])])
                 await tree.open(top, host=next(hosts))
                 yield tree.vol
                 await anyio.sleep(60)
@@ -367,7 +372,7 @@ def changes_on_lost_leaf_are_restored_from_another_site(quorum, decision):
         return volgraph.Graph(server, simulated(1, "n00", tree.network))
 
     def pair(tree):
-        return Afr("n0", [tree.client("n00"), tree.client("n01")], quorum_type=quorum)
+        return blame_mirror("n0", [tree.client("n00"), tree.client("n01")], quorum_type=quorum)
 
     async def main():
         async with anyio.create_task_group() as tasks, empty_tree() as tree:
@@ -380,7 +385,7 @@ def changes_on_lost_leaf_are_restored_from_another_site(quorum, decision):
             tasks.start_soon(serve_leaf, lost)
             await tree.serve(Memory("n01"))
             sites = [await tree.serve(pair(tree)), await tree.serve(Memory("n1")), await tree.serve(Memory("n2"))]
-            await tree.open(Afr("n", sites, self_heal_daemon=False))
+            await tree.open(blame_mirror("n", sites, self_heal_daemon=False))
             await put(tree.vol, "/f", data=b"old")
             await put(tree.vol, "/removed")
             await anyio.sleep(5)

@@ -8,6 +8,7 @@ import anyio.lowlevel
 import pytest
 
 import volgraph
+from tests.support.rules import blame_mirror
 from tests.support.volumes import each_mirror
 from volgraph import Translator, Volume
 from volgraph.admin import admin_of
@@ -30,7 +31,7 @@ def new_replica(name: str) -> FaultInjector:
 
 
 def without_healer(name: str, *children: Translator) -> Afr:
-    return Afr(name, children, self_heal_daemon=False)
+    return blame_mirror(name, children, self_heal_daemon=False)
 
 
 async def change_without(vol: Volume, replica: FaultInjector) -> None:
@@ -96,7 +97,7 @@ async def test_nested_mirrors_are_healed_at_every_level(anyio_backend: str) -> N
     replicas = [new_replica(name) for name in "abcd"]
     a, b, c, d = replicas
     left, right = without_healer("left", a, b), without_healer("right", c, d)
-    top = Afr("top", (left, right), self_heal_daemon=False, known_children=False)
+    top = blame_mirror("top", (left, right), self_heal_daemon=False, known_children=False)
     async with volgraph.open(top) as vol:
         await vol.write_bytes("/f", b"old")
         b.go_down()
@@ -196,7 +197,7 @@ async def test_heal_report_includes_background_heal_of_accepted_replica() -> Non
 
 
 async def test_status_and_heal_report_have_short_reprs(anyio_backend: str) -> None:
-    async with volgraph.open(Afr("mirror", [Memory("a"), FaultInjector("far", (Memory("b"),))])) as vol:
+    async with volgraph.open(blame_mirror("mirror", [Memory("a"), FaultInjector("far", (Memory("b"),))])) as vol:
         vol.graph.node("far").go_down()
         status, report = vol.status(), await vol.heal()
 
@@ -220,7 +221,7 @@ async def test_verify_retries_failed_heal_in_next_pass(tmp_path, monkeypatch, fa
     for name in "ab":
         (tmp_path / name).mkdir()
     disks = [Posix(name, directory=str(tmp_path / name)) for name in "ab"]
-    async with volgraph.open(Afr("mirror", disks, self_heal_daemon=False)) as vol:
+    async with volgraph.open(blame_mirror("mirror", disks, self_heal_daemon=False)) as vol:
         await vol.mkdir("/dir")
         directory = (await vol.stat("/dir")).st_ino
         for path in ("a/new", "a/dir/new"):

@@ -18,12 +18,13 @@ from tests.support.cluster.bench import FaultyLink
 from tests.support.cluster.unify_bench import FaultyBrick
 from tests.support.fuse.fake_kernel import FakeKernel, Refused, fake_kernel
 from tests.support.mirrors import memory_mirror
+from tests.support.rules import blame_mirror
 from volgraph import Translator
 from volgraph.fuse import abi
 from volgraph.fuse.abi import Request
 from volgraph.fuse.channel import Buffers
 from volgraph.graph import ROOT_GFID, Buffer, Loc, LockType, ReplyFuture, Written
-from volgraph.translators import Afr, Memory, Posix, Unify
+from volgraph.translators import Memory, Posix, Unify
 
 
 @pytest.fixture(scope="module")
@@ -100,9 +101,9 @@ async def test_split_brain_is_logged_once_per_file(tmp_path: Path, caplog: pytes
         (tmp_path / name).mkdir()
         (tmp_path / name / "f").write_text(f"text of {name}")
     bricks = [[Posix(name, directory=str(tmp_path / name)) for name in "ab"] for _ in range(2)]
-    async with volgraph.open(Afr("mirror", bricks[0])) as vol:
+    async with volgraph.open(blame_mirror("mirror", bricks[0])) as vol:
         await vol.heal(verify=True)
-    async with fake_kernel(Afr("mirror", bricks[1])) as mount:
+    async with fake_kernel(blame_mirror("mirror", bricks[1])) as mount:
         await mount.device.session.graph.up(10)
         for _ in range(2):
             with pytest.raises(Refused, match="EIO"):
@@ -354,7 +355,7 @@ async def test_noreplace_rename_works_while_data_brick_is_offline() -> None:
 async def test_noreplace_rename_works_between_directories_stale_on_different_replicas() -> None:
     """The bricks were full in turn. No replica can link the file, but a rename heals both directories first."""
     replicas = [FaultyLink(name, (Memory(f"disk-{name}"),)) for name in "ab"]
-    async with fake_kernel(Afr("mirror", replicas, self_heal_daemon=False)) as mount:
+    async with fake_kernel(blame_mirror("mirror", replicas, self_heal_daemon=False)) as mount:
 
         async def directory(name: bytes, parent: int = abi.ROOT) -> int:
             return abi.ENTRY.unpack(await mount.request(Request.MKDIR, abi.MKDIR.pack(0o755, 0) + name, parent))[0]

@@ -4,11 +4,12 @@ import os
 
 import pytest
 
+from tests.support.rules import blame_mirror
 from volgraph import Graph, Translator
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Loc, NewAttributes, ObjectsChanged, XattropKind
 from volgraph.graph.helpers import subscribe_changes, unsubscribe_changes
 from volgraph.graph.xdata import MISSED_KEY
-from volgraph.translators import Afr, Memory, ReadOnly, Unify
+from volgraph.translators import Memory, ReadOnly, Unify
 from volgraph.translators.common.missed_changes import NOTHING, MissedChange, pack, replica_tag
 
 
@@ -18,7 +19,7 @@ def bricks(names: str) -> list[Translator]:
 
 @pytest.mark.anyio
 async def test_change_event_identifies_originating_client() -> None:
-    async with Graph(Afr("mirror", bricks("ab"))) as graph:
+    async with Graph(blame_mirror("mirror", bricks("ab"))) as graph:
         top, events = graph.top, list[ObjectsChanged]()
         plain = top.mkdir
         subscribe_changes(top, events.append)
@@ -53,7 +54,7 @@ async def test_create_event_names_only_directory_entry() -> None:
 @pytest.mark.parametrize(
     "top",
     [
-        lambda: Afr("top", bricks("ab")),
+        lambda: blame_mirror("top", bricks("ab")),
         lambda: Unify("top", bricks("ab"), namespace=Memory("names")),
         lambda: ReadOnly("top", bricks("a")),
     ],

@@ -9,7 +9,7 @@ import pytest
 
 import volgraph
 from volgraph.graph import options_of
-from volgraph.testing.restart import rebuilt
+from volgraph.restart import rebuilt
 from volgraph.translators import Afr, Client, Posix, Server
 
 

@@ -7,11 +7,11 @@ import attrs
 import pytest
 
 import volgraph
+from tests.support.rules import blame_mirror
 from volgraph.graph import Assumption, Placed, Placement, Translator, misplaced_nodes
 from volgraph.graph.status import Code
 from volgraph.graph.status.tree import node_from_json
 from volgraph.translators import (
-    Afr,
     Cipher,
     Client,
     Distribute,
@@ -37,7 +37,7 @@ class Declaring(Translator, Placed):
 
 
 def mirror(replica):
-    return Afr("mirror", [replica, Memory("b")])
+    return blame_mirror("mirror", [replica, Memory("b")])
 
 
 def pool(child):
@@ -64,7 +64,7 @@ def test_reserved_name_clashes_only_on_one_path():
         return Declaring(name, [child], Placement(reserves="/.index"))
 
     assert misplaced(plugin("upper", mirror(plugin("lower", Memory("a"))))) == ["lower"]
-    assert misplaced(Afr("mirror", [plugin("left", Memory("a")), plugin("right", Memory("b"))])) == []
+    assert misplaced(blame_mirror("mirror", [plugin("left", Memory("a")), plugin("right", Memory("b"))])) == []
 
 
 def test_unknown_assumption_is_rejected():

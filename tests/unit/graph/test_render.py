@@ -2,6 +2,7 @@
 
 import json
 
+from tests.support.rules import blame_mirror
 from volgraph import Graph
 from volgraph.graph import Translator
 from volgraph.graph.linking import render
@@ -10,7 +11,9 @@ from volgraph.translators import Afr, Memory, PassThrough
 
 def two_tops_over_one() -> Translator:
     shared = PassThrough("shared", (Memory("leaf"),))
-    return Afr("top", (PassThrough("left", (shared,)), PassThrough("right", (shared,)), Memory("m", size_limit=65536)))
+    return blame_mirror(
+        "top", (PassThrough("left", (shared,)), PassThrough("right", (shared,)), Memory("m", size_limit=65536))
+    )
 
 
 def linked(top: Translator) -> Translator:

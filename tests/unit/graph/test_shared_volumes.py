@@ -4,9 +4,10 @@ from typing import ClassVar
 
 import pytest
 
+from tests.support.rules import blame_mirror
 from volgraph.graph import Translator, link
 from volgraph.opening import graph_of
-from volgraph.translators import Afr, Memory
+from volgraph.translators import Memory
 from volgraph.volspec import SpecError, parse
 
 BRICKS = "".join(f"volume {name}\ntype storage/memory\nend-volume\n" for name in ("a", "shared", "c"))
@@ -55,4 +56,4 @@ def test_exclusive_plugin_cannot_share_child_with_mirror() -> None:
 
     shared = Memory("shared")
     with pytest.raises(SpecError, match="'shared' is below both 'journal' and 'top'"):
-        graph_of(Afr("top", [Journal("journal", [shared]), shared]))
+        graph_of(blame_mirror("top", [Journal("journal", [shared]), shared]))

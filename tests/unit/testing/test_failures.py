@@ -7,10 +7,11 @@ import anyio
 import attrs
 import pytest
 
+from tests.support.rules import blame_mirror
 from volgraph.graph import Changed, Data, Entries, Translator, Written, host, write_in_full
 from volgraph.testing import check_conformance
 from volgraph.testing.conformance.contents import failures
-from volgraph.translators import Afr, Memory
+from volgraph.translators import Memory
 
 FAILURES = failures.contracts
 
@@ -49,7 +50,7 @@ class CountsAll(Translator):
 
 def test_hidden_short_write_is_detected_above_mirror():
     with pytest.raises(AssertionError, match=r"1 of 4 .*\n  short_brick_write_is_completed_or_reported"):
-        check_conformance(lambda disk: CountsAll("mine", [Afr("mirror", [disk, Memory("b")])]), only=FAILURES)
+        check_conformance(lambda disk: CountsAll("mine", [blame_mirror("mirror", [disk, Memory("b")])]), only=FAILURES)
 
 
 class Completes(Translator):

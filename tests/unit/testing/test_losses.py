@@ -5,11 +5,12 @@ from math import inf
 
 import pytest
 
+from tests.support.rules import blame_plan
 from volgraph.testing.simulation.history import Losses, Outage, holds, outages
 from volgraph.testing.simulation.plan import Fault, Go, Tree, afr, brick, unify
 
 TWO = afr("two", brick("a"), brick("b"))
-THREE = afr("three", brick("a"), brick("b"), brick("c"))
+THREE = blame_plan("three", brick("a"), brick("b"), brick("c"))
 NO_QUORUM = afr("ever", brick("a"), brick("b"), quorum="none")
 
 
@@ -26,8 +27,8 @@ def power_loss(when: float, brick: str) -> Fault:
         (THREE, "c", False),
         (NO_QUORUM, "a", False),
         (NO_QUORUM, "ab", True),
-        (afr("top", TWO, afr("other", brick("c"), brick("d"))), "ac", True),
-        (afr("top", TWO, afr("other", brick("c"), brick("d"))), "bc", False),
+        (blame_plan("top", TWO, blame_plan("other", brick("c"), brick("d"))), "ac", True),
+        (blame_plan("top", TWO, blame_plan("other", brick("c"), brick("d"))), "bc", False),
         (unify("one", TWO, namespace=afr("names", brick("n"), brick("m"))), "an", True),
         (unify("one", TWO, namespace=afr("names", brick("n"), brick("m"))), "am", False),
     ],

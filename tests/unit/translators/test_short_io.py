@@ -9,9 +9,10 @@ import volgraph
 from tests.support.cluster import pool_admin
 from tests.support.cluster.fips import Fips
 from tests.support.fuse.fake_kernel import Refused, fake_kernel
+from tests.support.rules import blame_mirror
 from volgraph.fuse import abi
 from volgraph.graph import ROOT_GFID, Call, Data, Fd, Gfid, Graph, Loc, Translator, Written, fail
-from volgraph.translators import Afr, Memory, Shard, Unify
+from volgraph.translators import Memory, Shard, Unify
 from volgraph.translators.cluster.unify.maintenance.migrate import have_same_bytes
 from volgraph.translators.common.cluster import range_checksums
 
@@ -120,7 +121,7 @@ async def test_file_comparison_covers_all_bytes_despite_short_reads(other: bytes
 
 async def test_range_checksum_is_complete_despite_short_reads() -> None:
     a, b = ShortIO("a", [Memory("disk-a")]), Fips("b", [Memory("disk-b")])
-    async with Graph(Afr("mirror", [a, b])):
+    async with Graph(blame_mirror("mirror", [a, b])):
         fd, _ = await put(a.child, TEXT), await put(b, TEXT)
         one, other = await range_checksums([a, b], Call(), fd, 0, len(TEXT))
         assert one == other
@@ -136,7 +137,7 @@ async def test_sharded_file_is_intact_despite_short_io(below) -> None:
 @pytest.mark.parametrize("short", ["a", "b", "ab"])
 async def test_replicas_are_complete_despite_short_io(short: str) -> None:
     replicas = [(ShortIO if name in short else Plain)(name, [Memory(f"disk-{name}")]) for name in "ab"]
-    async with volgraph.open(top := Afr("mirror", replicas)) as vol:
+    async with volgraph.open(top := blame_mirror("mirror", replicas)) as vol:
         await vol.write_bytes("/f", TEXT)
         assert await vol.read_bytes("/f") == TEXT
         assert (await vol.heal()).clean
@@ -150,7 +151,7 @@ class TinyWrites(Translator):
 
 async def test_split_brain_resolution_keeps_both_versions_despite_tiny_writes() -> None:
     a, b = Plain("a", [Memory("disk-a")]), TinyWrites("b", [Memory("disk-b")])
-    async with volgraph.open(top := Afr("mirror", [a, b])) as vol:
+    async with volgraph.open(top := blame_mirror("mirror", [a, b])) as vol:
         await vol.write_bytes("/f", b"")
         fd = Fd(a.child.store.image()["/f"].gfid)
         await a.child.writev(Call(), fd, TEXT, 0)

@@ -14,6 +14,7 @@ import pytest
 import volgraph
 from tests.support.cases import nightly
 from tests.support.clock import virtual_asyncio
+from tests.support.rules import blame_mirror
 from volgraph import Graph, Seams, Translator, Volume
 from volgraph.graph import Call, Loc, host
 from volgraph.testing.runtime.network import SimNetwork
@@ -112,9 +113,11 @@ async def cluster(kind: str) -> AsyncIterator[tuple[Volume, list[Memory]]]:
         "memory": lambda: Memory("m"),
         "mirror": lambda: Afr("mirror", (Memory("a"), Memory("b"))),
         "unify": lambda: Unify("all", (Memory("a"), Memory("b")), namespace=Memory("names")),
-        "remote mirror": lambda: Afr("mirror", [_client(brick.name) for brick in far]),
+        "remote mirror": lambda: blame_mirror("mirror", [_client(brick.name) for brick in far]),
         "recommended": lambda: Afr.recommended("mirror", [_client(brick.name) for brick in far]),
-        "remote tree": lambda: Afr("top", [Afr(f"only-{brick.name}", [_client(brick.name)]) for brick in far]),
+        "remote tree": lambda: blame_mirror(
+            "top", [blame_mirror(f"only-{brick.name}", [_client(brick.name)]) for brick in far]
+        ),
     }
     async with Graph(server, Seams(network=network.at("server"))):
         top = tops[kind]()

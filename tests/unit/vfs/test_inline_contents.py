@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 import volgraph
+from tests.support.rules import blame_mirror
 from volgraph.command import main
 from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, Translator, host
 from volgraph.graph.features import INLINE_BYTES_MAX, InlineFile, features_of
@@ -56,7 +57,7 @@ TREES: dict[str, Callable[[Path], Translator]] = {
     "memory": lambda path: Memory("m"),
     "xattr": lambda path: posix(path, "xattr"),
     "sidecar": lambda path: posix(path, "sidecar"),
-    "mirror": lambda path: Afr("mirror", [posix(path, "sidecar"), Memory("m")]),
+    "mirror": lambda path: blame_mirror("mirror", [posix(path, "sidecar"), Memory("m")]),
     "pool": lambda path: Unify("pool", [Memory("a"), posix(path, "sidecar")], namespace=Memory("names")),
     "below a pass-through": lambda path: PassThrough("p", [Memory("m")]),
 }
@@ -90,7 +91,7 @@ async def test_inline_create_sets_contents_mode_and_times(tree: str, tmp_path: P
 
 async def test_only_new_small_file_is_written_with_one_fop() -> None:
     disks = [RecordingBrick("a"), RecordingBrick("b")]
-    async with volgraph.open(Afr("mirror", disks)) as vol:
+    async with volgraph.open(blame_mirror("mirror", disks)) as vol:
         await vol.write_bytes("/f", b"one")
         assert [disk.fops for disk in disks] == [["mknod"]] * 2
 
@@ -164,7 +165,7 @@ async def test_heal_of_small_files_passes_through_replica_ciphers(ciphers: str) 
     disks = {name: Memory(name) for name in "ab"}
     cipher = type("Cipher", (Swapping, Translator), {})
     replicas = [cipher(f"on-{name}", [disk]) if name in ciphers else disk for name, disk in disks.items()]
-    async with volgraph.open(Afr("mirror", replicas, self_heal_daemon=False)) as vol:
+    async with volgraph.open(blame_mirror("mirror", replicas, self_heal_daemon=False)) as vol:
         await vol.write_bytes("/old", b"first")
         disks["b"].crash()
         await vol.write_bytes("/old", b"second")
@@ -182,7 +183,7 @@ async def test_full_replica_gets_missed_small_file_by_heal() -> None:
         file = dict(disks[1].store.walk()).get("/f")
         return b"" if file is None else bytes(file.contents.read(0, 9001))
 
-    async with volgraph.open(Afr("mirror", disks)) as vol:
+    async with volgraph.open(blame_mirror("mirror", disks)) as vol:
         await vol.write_bytes("/f", b"x" * 9000)
         assert await vol.read_bytes("/f") == b"x" * 9000
         assert on_b() == b""
@@ -247,7 +248,7 @@ async def test_all_replicas_get_file_when_setgid_bits_differ(disks: str, setgid:
         (tmp_path / name).mkdir()
         (tmp_path / name).chmod(0o2775 if name in setgid else 0o775)
     replicas = [Posix(name, directory=str(tmp_path / name)) for name in disks]
-    async with volgraph.open(Afr("mirror", replicas, self_heal_daemon=False)) as vol:
+    async with volgraph.open(blame_mirror("mirror", replicas, self_heal_daemon=False)) as vol:
         await vol.write_bytes("/f", b"data")
     assert [(tmp_path / name / "f").read_bytes() for name in disks] == [b"data"] * len(disks)
 

@@ -9,6 +9,7 @@ import anyio
 import pytest
 
 import volgraph
+from tests.support.rules import blame_mirror
 from volgraph import fail, nothing_changed
 from volgraph.graph.runtime.running import CHANGING_FOPS
 from volgraph.testing import OK, REPLY_LOST, FaultInjector, Where, short
@@ -117,7 +118,7 @@ async def test_attempt_before_estale_counts(fop, method, args):
 
 
 async def test_short_write_counts(link):
-    async with volgraph.open(Afr("mirror", [link])) as vol:
+    async with volgraph.open(blame_mirror("mirror", [link])) as vol:
         file = await vol.open("/f", "wb")
         link.fates = {Where("writev"): short(1)}
         after_fop(vol.graph.top, "writev", link.go_down)
@@ -128,7 +129,7 @@ async def test_short_write_counts(link):
 
 
 async def test_quorum_that_returns_during_the_call_counts(link):
-    async with volgraph.open(Afr("mirror", [link])) as vol:
+    async with volgraph.open(blame_mirror("mirror", [link])) as vol:
         file, writev = await vol.open("/f", "wb"), vol.graph.top.writev
 
         async def flapping(*args):
@@ -200,7 +201,7 @@ async def test_refusal_passes_the_layers_that_cannot_keep_the_write(layers, expe
 
 @pytest.mark.parametrize("top", [Plugin, lambda *args: WriteBehind(*args, active=True)], ids=["plugin", "write-behind"])
 async def test_write_to_node_that_may_keep_it_is_not_refused(top, link):
-    async with volgraph.open(top("top", [Afr("mirror", [link])])) as vol:
+    async with volgraph.open(top("top", [blame_mirror("mirror", [link])])) as vol:
         file = await vol.open("/f", "wb")
         await file.write(b"stored")
         link.go_down()
@@ -222,14 +223,14 @@ async def test_refusal_inside_a_plugin_does_not_reach_its_caller(scratch):
 def test_earlier_pieces_of_blocking_write_count(method, link):
     data = bytearray(IO_BYTES_MAX + 1)
     args = {"write": [data], "pwrite": [data, 0], "writelines": [[b"a", b"b"]]}[method]
-    with volgraph.open_sync(Afr("mirror", [link])) as vol:
+    with volgraph.open_sync(blame_mirror("mirror", [link])) as vol:
         file = vol.open("/f", "wb")
         after_fop(vol.graph.top, "writev", link.go_down)
         assert [is_refused(getattr(file, method), *args) for _ in range(2)] == [False, True]
 
 
 def test_buffered_file_is_never_refused(link):
-    with volgraph.open_sync(Afr("mirror", [link])) as vol:
+    with volgraph.open_sync(blame_mirror("mirror", [link])) as vol:
         file = vol.open("/f", "wb", buffering=16)
         after_fop(vol.graph.top, "writev", link.go_down)
         file.write(b"buffered")

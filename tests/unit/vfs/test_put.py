@@ -16,11 +16,11 @@ import pytest
 import volgraph
 from tests.support.mirrors import memory_mirror, recommended_memory_mirror
 from tests.support.put_scenes import ACL, DAY, read
+from tests.support.rules import blame_mirror
 from volgraph import Translator, VersionConflictError, nothing_changed
 from volgraph.graph import ROOT_GFID, Call, Loc
 from volgraph.testing import SimNetwork, simulated
 from volgraph.translators import (
-    Afr,
     Client,
     DelayGen,
     Distribute,
@@ -334,8 +334,8 @@ PLUGIN_IN_THE_WAY = {
 NO_STRICT_MIRROR = {
     "below the plugin": lambda: culprit(memory_mirror("ab")),
     "below a declared plugin": lambda: Declared("upper", [memory_mirror("ab")]),
-    "above the plugin": lambda: Afr("mirror", [culprit(Memory("a")), Memory("b")]),
-    "with one replica": lambda: Afr("mirror", [culprit(Memory("a"))]),
+    "above the plugin": lambda: blame_mirror("mirror", [culprit(Memory("a")), Memory("b")]),
+    "with one replica": lambda: blame_mirror("mirror", [culprit(Memory("a"))]),
     "beside the plugin": lambda: Unify("pool", [culprit(Memory("c")), memory_mirror("ab")], namespace=Memory("names")),
     "distribute": lambda: Distribute("pool", [culprit(Memory("a")), Memory("b")]),
 }

@@ -13,6 +13,7 @@ import attrs
 import pytest
 
 import volgraph
+from tests.support.rules import blame_mirror
 from tests.support.storage.bricks import MODES
 from tests.support.storage.unprivileged import run_unprivileged, user_directory
 from volgraph import Graph, Translator, testing
@@ -38,13 +39,15 @@ def replicas(directory: Path, names: str = "ab") -> list[Translator]:
 STACKS = {
     "a brick": lambda directory: posix(directory, "a"),
     "a brick with a sidecar": lambda directory: posix(directory, "a", metadata="sidecar"),
-    "a mirror": lambda directory: Afr("mirror", replicas(directory)),
-    "a mirror of mirrors": lambda directory: Afr(
-        "m", [Afr("n", replicas(directory)), Afr("o", replicas(directory, "cd"))]
+    "a mirror": lambda directory: blame_mirror("mirror", replicas(directory)),
+    "a mirror of mirrors": lambda directory: blame_mirror(
+        "m", [blame_mirror("n", replicas(directory)), blame_mirror("o", replicas(directory, "cd"))]
     ),
     "a union": lambda directory: Unify("all", replicas(directory), namespace=posix(directory, "names")),
     "a union of mirrors": lambda directory: Unify(
-        "all", [Afr("m", replicas(directory)), Afr("n", replicas(directory, "cd"))], namespace=posix(directory, "names")
+        "all",
+        [blame_mirror("m", replicas(directory)), blame_mirror("n", replicas(directory, "cd"))],
+        namespace=posix(directory, "names"),
     ),
 }
 
@@ -138,7 +141,7 @@ async def test_directory_rename_invalidates_cached_paths(stack: str, tmp_path: P
 async def test_paths_resolve_correctly_through_outage_and_heal(tmp_path: Path) -> None:
     a, b = replicas(tmp_path)
     assert isinstance(b, Posix)
-    async with volgraph.open(Afr("mirror", [a, b], self_heal_daemon=False)) as vol:
+    async with volgraph.open(blame_mirror("mirror", [a, b], self_heal_daemon=False)) as vol:
         await vol.mkdir("/d")
         for name in ("written", "removed", "moved"):
             await vol.write_bytes(f"/d/{name}", b"old")
@@ -175,7 +178,7 @@ def test_cached_path_through_unsearchable_directory_fails_with_eacces(copy: str)
 
     async def main(directory: Path) -> list[int]:
         found = []
-        async with volgraph.open(Afr("mirror", replicas(directory, copy))) as vol:
+        async with volgraph.open(blame_mirror("mirror", replicas(directory, copy))) as vol:
             await vol.makedirs("/a/b/c")
             await vol.write_bytes("/a/b/c/x", b"x")
             await vol.stat("/a/b/c/x")
@@ -291,7 +294,7 @@ async def served(clients: int = 1, seed: int = 1) -> AsyncIterator[list[volgraph
         for number in range(clients):
             children = [Client(f"to-{n}", remote_host="server", remote_port=1, remote_subvolume=n) for n in "ab"]
             seams = testing.simulated(seed, f"client-{number}", network)
-            opening = volgraph.open(Afr("mirror", children), seams=seams, wait=100)
+            opening = volgraph.open(blame_mirror("mirror", children), seams=seams, wait=100)
             volumes.append(await opened.enter_async_context(opening))
         yield volumes
 
@@ -309,7 +312,7 @@ class SlowRemote(Translator):
 def test_remote_path_of_any_depth_costs_one_round_trip() -> None:
     async def main() -> list[float]:
         async with volgraph.open(
-            Afr("mirror", [SlowRemote("a", [Memory("m")]), SlowRemote("b", [Memory("n")])]), wait=60
+            blame_mirror("mirror", [SlowRemote("a", [Memory("m")]), SlowRemote("b", [Memory("n")])]), wait=60
         ) as vol:
             await vol.makedirs(DEEP)
             await vol.write_bytes(f"{DEEP}/x", b"x")

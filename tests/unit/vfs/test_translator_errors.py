@@ -6,6 +6,7 @@ import io
 import pytest
 
 import volgraph
+from tests.support.rules import blame_mirror
 from volgraph import Translator
 from volgraph.translators import Afr, Client, Memory, Server
 
@@ -52,7 +53,7 @@ def refusing(error, name="policy"):
     "over",
     [
         lambda make: make("a"),
-        lambda make: Afr("mirror", map(make, "ab")),
+        lambda make: blame_mirror("mirror", map(make, "ab")),
         lambda make: Afr.recommended("mirror", map(make, "abc")),
     ],
 )

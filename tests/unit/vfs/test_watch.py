@@ -9,6 +9,7 @@ import anyio
 import pytest
 
 import volgraph
+from tests.support.rules import blame_mirror
 from volgraph import Graph, Translator, Volume
 from volgraph.graph import ROOT_GFID, Call, ChangesWanted, ChildChanged, Fd, Loc, ObjectsChanged, fail
 from volgraph.testing.runtime.network import SimNetwork, simulated
@@ -225,7 +226,9 @@ async def test_cancelled_changes_leave_a_bounded_number_of_tasks(monkeypatch):
 
 async def test_conflict_resolved_by_own_client_is_reported():
     async with hosts("ab") as start:
-        vol, other = [await start(host, Afr("m", map(to_brick, "ab"), quorum_type="none")) for host in ("one", "two")]
+        vol, other = [
+            await start(host, blame_mirror("m", map(to_brick, "ab"), quorum_type="none")) for host in ("one", "two")
+        ]
         await vol.write_text("/f", "0")
         await anyio.sleep(5)
         start.network.partition("one", "a")

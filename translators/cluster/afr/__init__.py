@@ -2,8 +2,8 @@
 
     afr            the translator: it chooses a protocol, and passes each fop to it
     mirror         what both protocols share, and the interface that they implement
-    default        the default protocol: blame, and heals that merge histories
-    strict         the protocol of `strict-writes`: terms, and every change on a majority
+    default        the blame rules: pending counters, and heals that merge histories
+    strict         the strict protocol: terms, and every change on a majority
     conversion     switching a volume from one protocol to the other
 
 Neither protocol imports the other, and the mirror imports neither.
@@ -12,10 +12,10 @@ Neither protocol imports the other, and the mirror imports neither.
 from volgraph.graph.healing import HealItem, HealReport
 
 from .afr import Afr
-from .mirror.options import STRICT_REPLICAS_MIN, recommended_options
+from .mirror.mode import STRICT_REPLICAS_MIN
 from .mirror.scan import blamed_replicas
 from .mirror.superblock import mirror_labels
-lazy from .conversion import HEAL_FIRST, Converter, have_equal_roots, mirrors_of_bricks
+lazy from .conversion import HEAL_FIRST, Converter, have_equal_roots, inner_mirrors, leaves_of, mirrors_of_bricks
 
 __all__ = [
     "HEAL_FIRST",
@@ -26,7 +26,8 @@ __all__ = [
     "HealReport",
     "blamed_replicas",
     "have_equal_roots",
+    "inner_mirrors",
+    "leaves_of",
     "mirror_labels",
     "mirrors_of_bricks",
-    "recommended_options",
 ]

@@ -15,7 +15,7 @@ from attrs import define, field
 from volgraph.graph.status import Remedy, refusal
 from volgraph.opening import PORT, graph_of
 from volgraph.text import quoted
-from volgraph.translators.cluster.afr import STRICT_REPLICAS_MIN, recommended_options
+from volgraph.translators.cluster.afr import STRICT_REPLICAS_MIN
 from volgraph.volspec import load
 from volgraph.volspec.reading import YAML_SUFFIXES
 
@@ -168,7 +168,7 @@ def _choose_rules(plan: Plan) -> Iterator[str]:
     elif bricks_in(main):
         yield "a mirror with a local member keeps its rules"
     elif count >= STRICT_REPLICAS_MIN:
-        options.update(recommended_options(over_servers=True))
+        options.update({"strict-writes": "on", "strict-reads": "on", "laggard-timeout": "2"})
         yield "strict-writes, strict-reads: every acknowledged change is on a majority, and no stale replica is read"
         yield "a mount caches: a file that is already open may lag behind other clients, unless it is locked"
         yield f"laggard-timeout {options['laggard-timeout']}: calls continue without a server that stops replying"

@@ -9,10 +9,10 @@ from typing import Any
 from volgraph.graph import Capability, Data, Fd, Graph, Loc, children_first, write_in_full
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.logs import get_logger, log_ignored
+from volgraph.restart import rebuilt
 from volgraph.translators.base.path_store import Objects, PathStore, StoreError, direct_access
 from volgraph.translators.storage.memory import Memory
 
-from ..restart import rebuilt
 from .contents import DIGITS, read
 from .harness import DATA_FOPS, LARGE, Broken, Chapter, Fop, FopBench, NotApplicable, holds, reply_lost, same
 from .replicas import error_of

@@ -226,7 +226,7 @@ class Bench:
         self.everyone = tuple(range(copies))
         self.names = [link.name for link in _links(self._stores, self.everyone)]
         top = self._client(self.everyone)
-        if any(isinstance(node, ModeUser) and node.strict_writes for node in children_first(top)):
+        if any(isinstance(node, ModeUser) and node.is_strict for node in children_first(top)):
             raise Unsupported("strict-writes needs an event loop, which this check lacks: use check_consistency")
         self._graph = open_inline(top)
         self._children = self._graph.find(FaultInjector)

@@ -13,6 +13,7 @@ from types import SimpleNamespace
 import pytest
 
 import volgraph
+from tests.support.rules import blame_mirror
 from tests.support.scenarios.disk_mirrors import (
     common_files,
     files,
@@ -24,7 +25,7 @@ from tests.support.scenarios.disk_mirrors import (
 from volgraph.admin.encoding import report_as_json, report_from_json
 from volgraph.command import main
 from volgraph.testing.sweeps.injection import OK, FaultInjector, failing
-from volgraph.translators import Afr, Posix
+from volgraph.translators import Posix
 
 
 def download(vol, name: str, local: Path) -> dict[str, bytes]:
@@ -262,7 +263,7 @@ def test_one_history_of_which_each_replica_missed_a_part_is_no_conflict(a, b, fo
     with unmounted(b):
         write_replicated(a, b, db=b"newer")
     full = FaultInjector("a", [Posix("disk", directory=a)])
-    with volgraph.open_sync(Afr("mirror", [full, Posix("b", directory=b)], self_heal_daemon=False)) as vol:
+    with volgraph.open_sync(blame_mirror("mirror", [full, Posix("b", directory=b)], self_heal_daemon=False)) as vol:
         full.decide = lambda moment: failing(errno.ENOSPC) if moment.fop == fop else OK
         vol.write_bytes("/db-wal", b"its log")
         full.decide = lambda moment: OK
@@ -276,7 +277,7 @@ def test_log_is_refused_if_only_a_stale_replica_can_create_it(a, b) -> None:
     with unmounted(b):
         write_replicated(a, b, db=b"newer")
     full = FaultInjector("a", [Posix("disk", directory=a)])
-    with volgraph.open_sync(Afr("mirror", [full, Posix("b", directory=b)], self_heal_daemon=False)) as vol:
+    with volgraph.open_sync(blame_mirror("mirror", [full, Posix("b", directory=b)], self_heal_daemon=False)) as vol:
         full.decide = lambda moment: failing(errno.ENOSPC) if moment.fop in ("create", "inodelk") else OK
         with pytest.raises(OSError, check=lambda error: error.errno == errno.EIO):
             vol.write_bytes("/db-wal", b"its log")

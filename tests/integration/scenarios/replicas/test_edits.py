@@ -15,6 +15,7 @@ import attrs
 import pytest
 
 import volgraph
+from tests.support.rules import blame_mirror
 from tests.support.scenarios.disk_mirrors import (
     SAVE_METHODS,
     Save,
@@ -224,7 +225,7 @@ def test_different_chmods_on_both_bricks_conflict(a: Path, b: Path) -> None:
 
 def test_edit_propagates_in_worker_io_mode(a: Path, b: Path) -> None:
     disks = [Posix(disk.name, directory=str(disk), io_mode="worker") for disk in (a, b)]
-    with volgraph.open_sync(Afr("mirror", disks, self_heal_daemon=False)) as vol:
+    with volgraph.open_sync(blame_mirror("mirror", disks, self_heal_daemon=False)) as vol:
         vol.write_bytes("/x", b"old")
         assert heal(vol, full=True).clean
         in_place(b / "x", b"edited")
@@ -279,7 +280,7 @@ def test_edit_with_unchanged_mtime_is_a_conflict(a: Path, b: Path) -> None:
 @pytest.mark.parametrize("edited", ["a", "b"])
 def test_edit_propagates_to_and_from_remote_replica(a: Path, b: Path, edited: str) -> None:
     with ServerProcess.brick(b) as server:
-        top = Afr("mirror", [Posix("a", directory=str(a)), client("b", server)], self_heal_daemon=False)
+        top = blame_mirror("mirror", [Posix("a", directory=str(a)), client("b", server)], self_heal_daemon=False)
         with volgraph.open_sync(top) as vol:
             vol.write_bytes("/x", b"old")
             assert heal(vol, full=True).clean

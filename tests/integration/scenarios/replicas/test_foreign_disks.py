@@ -8,18 +8,19 @@ import pytest
 
 import volgraph
 from tests.support.mirrors import disk_mirror
+from tests.support.rules import blame_mirror
 from tests.support.scenarios.disk_mirrors import common_files, files, healed_files, open_disk_mirror, write_replicated
 from tests.support.waiting import HANG_SECONDS
 from volgraph.admin import admin_of
 from volgraph.graph import Graph
 from volgraph.graph.status import remedies_of
-from volgraph.translators import Afr, Posix, Unify
+from volgraph.translators import Posix, Unify
 
 
 def create_mirror(name: str, replicas: dict[str, Path], **contents: bytes) -> None:
     """Create a mirror with this name and these files."""
     bricks = [Posix(replica, directory=str(directory)) for replica, directory in replicas.items()]
-    with volgraph.open_sync(Afr(name, bricks, self_heal_daemon=False)) as vol:
+    with volgraph.open_sync(blame_mirror(name, bricks, self_heal_daemon=False)) as vol:
         for path, data in contents.items():
             vol.write_bytes(f"/{path}", data)
 
@@ -106,7 +107,7 @@ def test_accept_refuses_disk_of_another_pool_member(tmp_path: Path) -> None:
 
     def pool() -> Unify:
         bricks = {each.name: Posix(each.name, directory=str(each)) for each in (red, blue, black, names)}
-        mirror = Afr("twice", [bricks["red"], bricks["blue"]], self_heal_daemon=False)
+        mirror = blame_mirror("twice", [bricks["red"], bricks["blue"]], self_heal_daemon=False)
         cases = "*.jpg:twice;*.mp3:black"
         return Unify("all", [mirror, bricks["black"]], namespace=bricks["names"], scheduler="switch", cases=cases)
 

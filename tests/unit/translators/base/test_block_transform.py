@@ -10,9 +10,10 @@ import attrs
 import pytest
 
 import volgraph
+from tests.support.rules import blame_mirror
 from volgraph import testing
 from volgraph.graph import ROOT_GFID, SEEK_DATA, SEEK_HOLE, Call, Fd, Graph, Loc, NewAttributes, Translator
-from volgraph.translators import Afr, DelayGen, Memory, Posix
+from volgraph.translators import DelayGen, Memory, Posix
 from volgraph.translators.base import BlockTransform, Files
 
 pytestmark = pytest.mark.anyio
@@ -162,7 +163,7 @@ class Both(Translator):
 @pytest.mark.parametrize("mirrored", [False, True])
 async def test_concurrent_writes_to_one_block_are_all_kept(mirrored):
     disks = [DelayGen(f"slow-{name}", [Memory(name)], delay_percentage=100, delay_duration=0) for name in "ab"]
-    below = Afr("mirror", disks) if mirrored else disks[0]
+    below = blame_mirror("mirror", disks) if mirrored else disks[0]
     clients = [Rotate("transform", [below]) for _ in range(2)]
 
     async def write(client, fd, start):

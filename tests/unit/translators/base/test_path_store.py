@@ -10,10 +10,11 @@ import anyio
 import pytest
 
 import volgraph
+from tests.support.rules import blame_mirror
 from tests.support.storage.buckets import Bucket, BucketBrick
 from volgraph import Graph, Volume, testing
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc, State, host
-from volgraph.translators import Afr, Memory, Shard
+from volgraph.translators import Memory, Shard
 from volgraph.translators.storage.memory import MemoryStore
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -354,7 +355,7 @@ async def test_gap_in_index_keeps_brick_offline():
 
 
 def mirror(bucket, disk):
-    return volgraph.open(Afr("mirror", [BucketBrick("bucket", bucket=bucket), Memory("disk", store=disk)]))
+    return volgraph.open(blame_mirror("mirror", [BucketBrick("bucket", bucket=bucket), Memory("disk", store=disk)]))
 
 
 async def test_unreachable_store_is_offline_replica():

@@ -4,8 +4,9 @@ import pytest
 
 import volgraph
 from tests.support.cluster.fips import Fips
+from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc
-from volgraph.translators import Afr, Memory
+from volgraph.translators import Memory
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
@@ -14,7 +15,7 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 async def test_scrub_with_mixed_checksum_algorithms_reports_only_real_differences(fips: list[str]) -> None:
     disks = [Memory(name) for name in "ab"]
     replicas = [Fips(f"fips-{disk.name}", [disk]) if disk.name in fips else disk for disk in disks]
-    async with volgraph.open(Afr("mirror", replicas)) as vol:
+    async with volgraph.open(blame_mirror("mirror", replicas)) as vol:
         for name in ("same", "edited"):
             await vol.write_bytes(f"/{name}", b"the same bytes" * 20_000)
         gfid = (await disks[0].lookup(Call(), Loc(parent=ROOT_GFID, name=b"edited"))).iatt.gfid

@@ -6,11 +6,12 @@ from collections.abc import Iterable
 
 import pytest
 
+from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, Call, Graph, Loc, NewAttributes, Translator
 from volgraph.testing.conformance.catalog import contracts
 from volgraph.testing.conformance.harness import Contract, FopBench, at
 from volgraph.testing.conformance.permissions import permissions
-from volgraph.translators import Afr, Memory, Unify
+from volgraph.translators import Memory, Unify
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
@@ -24,13 +25,15 @@ def brick_only_contracts() -> Iterable[Contract]:
 
 @pytest.mark.parametrize("contract", brick_only_contracts(), ids=lambda contract: contract.title)
 async def test_mirror_satisfies_brick_permission_contracts(contract: Contract) -> None:
-    await contract.prove(Afr("mirror", [Memory("a"), Memory("b")]))
+    await contract.prove(blame_mirror("mirror", [Memory("a"), Memory("b")]))
 
 
 @pytest.mark.parametrize("kind", ["mirror", "unify"])
 async def test_denied_fops_leave_no_pending_counters_or_locks(kind: str) -> None:
     bricks = [Memory("a"), Memory("b"), Memory("names")]
-    top: Translator = Afr("mirror", bricks) if kind == "mirror" else Unify("all", bricks[:2], namespace=bricks[2])
+    top: Translator = (
+        blame_mirror("mirror", bricks) if kind == "mirror" else Unify("all", bricks[:2], namespace=bricks[2])
+    )
     async with Graph(top) as graph:
         assert await graph.up(5)
         bench = FopBench(top)

@@ -7,9 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.rules import blame_mirror
 from volgraph.graph import FOPS, ROOT_GFID, ROOT_LOC, Call, Fd, Gfid, Graph, Loc, ReadyReply, link
 from volgraph.testing.runtime.network import simulated
-from volgraph.translators import Afr, ErrorGen, Memory
+from volgraph.translators import ErrorGen, Memory
 from volgraph.volspec import SpecError, parse
 
 pytestmark = pytest.mark.anyio
@@ -117,7 +118,7 @@ async def test_short_write_stores_and_reports_first_half() -> None:
 
 
 async def test_mirror_blames_replica_with_short_write() -> None:
-    mirror = Afr(
+    mirror = blame_mirror(
         "mirror",
         [ErrorGen("a", [Memory("a-brick")], error_no="short-write", enable="writev:100"), Memory("b")],
         quorum_type="none",

@@ -12,11 +12,12 @@ import pytest
 
 import volgraph
 from tests.support.cases import soak
+from tests.support.rules import blame_mirror
 from tests.support.waiting import until
 from volgraph import SpecError, testing
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Graph, State, Translator, host
 from volgraph.graph.status import Code, Impact
-from volgraph.translators import Afr, Cipher, Memory, Posix, Unify
+from volgraph.translators import Cipher, Memory, Posix, Unify
 from volgraph.translators.base import Files
 from volgraph.translators.common import encryption
 from volgraph.translators.common.encryption import Key
@@ -191,7 +192,7 @@ async def test_child_that_returns_with_another_key_stays_offline(secrets):
     async with volgraph.open(Cipher("cipher", [foreign], **secrets["other key"])) as vol:
         await vol.write_bytes("/f", TEXT)
     leg = Cipher("cipher", [brick], **secrets["key"])
-    async with volgraph.open(Afr("mirror", [Memory("plain"), leg])) as vol:
+    async with volgraph.open(blame_mirror("mirror", [Memory("plain"), leg])) as vol:
         await vol.write_bytes("/f", b"ours")
         brick.crash()
         ours, brick.store = brick.store, foreign.store

@@ -12,10 +12,11 @@ import pytest
 
 import volgraph
 from tests.support.follow import Site, contents_of, new_disks, populate, tree_of
+from tests.support.rules import blame_mirror
 from volgraph import Translator
 from volgraph.graph import ROOT_LOC, Call, Loc, NewAttributes, ParentUp, fail
 from volgraph.testing.runtime.network import simulated
-from volgraph.translators import Afr, Memory, Shard, Unify
+from volgraph.translators import Memory, Shard, Unify
 from volgraph.translators.common.encryption import new_key_file
 from volgraph.translators.storage.memory import MemoryStore
 
@@ -397,7 +398,7 @@ class FailsChosenValues(Translator):
 
 async def test_replacing_damaged_file_needs_overwrite_and_all_replicas():
     bricks = [FailsChosenValues(name, [Memory(f"disk-{name}")]) for name in "ab"]
-    async with Site().open_over(Afr("mirror", bricks)) as volume:
+    async with Site().open_over(blame_mirror("mirror", bricks)) as volume:
         await send(volume, f=b"good")
         await volume.write_bytes("/f", b"bad")
         assert notes_of(await volume.restore_offsite("/f")) == [("exists", "/f")]
@@ -425,7 +426,7 @@ async def test_conflicting_versions_become_conflict_copies(is_recreated, in_pool
 
     def stack(offline=""):
         bricks = [Memory(name, store=store) for name, store in zip("ab", site.disks, strict=True)]
-        mirror = Afr("mirror", [OfflineBrick(each.name) if each.name == offline else each for each in bricks])
+        mirror = blame_mirror("mirror", [OfflineBrick(each.name) if each.name == offline else each for each in bricks])
         return Unify("pool", [mirror], namespace=Memory("names", store=names)) if in_pool else mirror
 
     async with site.open_over(stack()) as volume:

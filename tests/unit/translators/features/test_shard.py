@@ -13,6 +13,7 @@ import pytest
 
 import volgraph
 from tests.support.clock import real_asyncio
+from tests.support.rules import blame_mirror
 from tests.support.storage.bricks import MODES
 from tests.support.waiting import HANG_SECONDS, POLL_SECONDS
 from volgraph.graph import (
@@ -37,7 +38,7 @@ from volgraph.graph import (
 from volgraph.graph.features import MESSAGE_BYTES, features_of
 from volgraph.graph.helpers import entries_of
 from volgraph.testing import run
-from volgraph.translators import Afr, DelayGen, Distribute, Memory, Posix, Shard, Unify
+from volgraph.translators import DelayGen, Distribute, Memory, Posix, Shard, Unify
 from volgraph.translators.features.shard.blocks import DIRECTORY, REMOVED
 from volgraph.translators.features.shard.removal import FIRST_SECONDS
 from volgraph.translators.features.shard.sizes import BLOCK_SIZE_KEY, SIZE_KEY, Size, xattrs_of
@@ -185,7 +186,7 @@ STACKS: dict[str, Callable[[Path], Translator]] = {
     "memory": lambda _: Memory("brick"),
     "posix": lambda directory: Posix("brick", directory=directory),
     "spread": lambda _: Distribute("all", [Memory("a"), Memory("b")]),
-    "three-copies": lambda _: Afr("mirror", [Memory(name) for name in "abc"]),
+    "three-copies": lambda _: blame_mirror("mirror", [Memory(name) for name in "abc"]),
 }
 
 
@@ -610,7 +611,7 @@ async def test_large_write_to_unsharded_file_reads_back() -> None:
 def test_max_write_is_minimum_over_all_children() -> None:
     blocks = shard(Memory("a"))
     assert features_of(PassThrough("cache", [blocks])).max_write == 8 * MESSAGE_BYTES
-    assert features_of(Afr("mirror", [blocks, Memory("b")])).max_write == MESSAGE_BYTES
+    assert features_of(blame_mirror("mirror", [blocks, Memory("b")])).max_write == MESSAGE_BYTES
     assert features_of(Memory("c")).max_write == MESSAGE_BYTES
 
 

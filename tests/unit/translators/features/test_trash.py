@@ -10,6 +10,7 @@ import pytest
 import volgraph
 from tests.support.cluster.unify_bench import RemoteFaultyBrick, error_of
 from tests.support.mirrors import memory_mirror
+from tests.support.rules import blame_mirror
 from tests.support.trash import LOSSES, replace, trashed_files
 from volgraph import Graph, Seams, SpecError, Translator, link, parse, testing
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc, fail, host
@@ -523,7 +524,9 @@ async def test_trash_below_shared_pool_copies_only_for_a_mirror(loss, is_mirrore
     network, brick = SimNetwork(seed=1, delay=(0.0, 0.0)), Memory("brick")
     server = Server("server", [Trash("trash", [brick])], listen_port=24007, auth={"trash": "*"})
     child = Client("far", remote_host="server", remote_port=24007, remote_subvolume="trash")
-    pool = Unify("pool", [Afr("mirror", [child, Memory("b")]) if is_mirrored else child], namespace=Memory("names"))
+    pool = Unify(
+        "pool", [blame_mirror("mirror", [child, Memory("b")]) if is_mirrored else child], namespace=Memory("names")
+    )
     async with (
         Graph(server, Seams(network=network.at("server"))),
         volgraph.open(pool, seams=Seams(network=network.at("client"))) as vol,

@@ -9,12 +9,13 @@ import pytest
 
 import volgraph
 from tests.support.mirrors import disk_mirror
+from tests.support.rules import blame_mirror
 from tests.support.trash import LOSSES, replace, trashed_files
 from tests.support.waiting import until
 from volgraph import Translator, testing
 from volgraph.graph.admin import members_of
 from volgraph.graph.errors import ReplicasDiffer
-from volgraph.translators import Afr, Memory, Trash
+from volgraph.translators import Memory, Trash
 from volgraph.translators.base import Files
 
 pytestmark = pytest.mark.anyio
@@ -99,7 +100,7 @@ async def test_edit_survives_on_replica_disconnected_during_removal(tmp_path, lo
         (tmp_path / name).mkdir()
     a, b = disk_mirror(tmp_path / "a", tmp_path / "b").children
     cable = DisconnectsAtFop("cable", [testing.FaultInjector("link", [a])])
-    async with volgraph.open(Trash("trash", [Afr("mirror", [b, cable], self_heal_daemon=False)])) as vol:
+    async with volgraph.open(Trash("trash", [blame_mirror("mirror", [b, cable], self_heal_daemon=False)])) as vol:
         await vol.write_bytes("/f", b"old")
         cable.at = at
         await LOSSES[loss](vol, "/f")
@@ -147,7 +148,7 @@ async def test_file_in_conflict_is_not_removed(tmp_path):
 
 async def test_trash_below_mirror_does_not_resurrect_removed_file():
     cable = DisconnectsAtFop("cable", [testing.FaultInjector("link", [Memory("a")])])
-    async with volgraph.open(Afr("mirror", [Trash("trash", [Memory("b")]), cable])) as vol:
+    async with volgraph.open(blame_mirror("mirror", [Trash("trash", [Memory("b")]), cable])) as vol:
         for name in "fg":
             await vol.write_bytes(name, b"old")
         cable.at = "unlink"

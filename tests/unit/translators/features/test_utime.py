@@ -9,10 +9,11 @@ from typing import Any
 
 import pytest
 
+from tests.support.rules import blame_mirror
 from tests.support.storage.bricks import MODES
 from volgraph.graph import FOPS, ROOT_GFID, ROOT_LOC, Call, Fd, Gfid, Graph, Loc, NewAttributes, Seams, Translator
 from volgraph.graph.runtime.seams import Clock
-from volgraph.translators import Afr, Memory, Posix, Utime
+from volgraph.translators import Memory, Posix, Utime
 from volgraph.translators.storage.posix.fops.times import KEY, Times
 
 pytestmark = pytest.mark.anyio
@@ -102,7 +103,7 @@ async def test_replicas_store_identical_times(tmp_path: Path) -> None:
         (tmp_path / name).mkdir()
         os.setxattr(tmp_path / name, KEY, Times(1, 1, 1).packed())  # as on a brick of GlusterFS
         bricks.append(Posix(name, directory=tmp_path / name))
-    async with Graph(Utime("times", [Afr("mirror", bricks)])) as graph:
+    async with Graph(Utime("times", [blame_mirror("mirror", bricks)])) as graph:
         assert await graph.up(10)
         gfid = Gfid(graph.seams.new_gfid())
         call = Call(xdata={"gfid-req": gfid})

@@ -8,9 +8,10 @@ import anyio
 import pytest
 
 import volgraph
+from tests.support.rules import blame_mirror
 from volgraph.graph import Translator, features_of, link
 from volgraph.testing import SimNetwork, run, simulated
-from volgraph.translators import Afr, Cipher, Client, Memory, PassThrough, ReadAhead, Server, WriteBehind
+from volgraph.translators import Cipher, Client, Memory, PassThrough, ReadAhead, Server, WriteBehind
 from volgraph.volspec import SpecError, parse
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -136,7 +137,7 @@ async def test_pending_writes_are_sent_before_the_volume_closes(tmp_path):
 
 async def test_below_mirror_failed_write_is_blamed_and_healed():
     slow_link = SlowLink("distant", [Memory("b")])
-    async with volgraph.open(Afr("mirror", [Memory("a"), buffered(slow_link)])) as vol:
+    async with volgraph.open(blame_mirror("mirror", [Memory("a"), buffered(slow_link)])) as vol:
         slow_link.refuses_from = 1
         async with vol.open("/f", "w") as file:
             await file.write(b"a")

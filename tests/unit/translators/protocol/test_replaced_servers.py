@@ -10,13 +10,14 @@ import pytest
 from anyio.abc import TaskGroup, TaskStatus
 
 import volgraph
+from tests.support.rules import blame_mirror
 from volgraph import Volume
 from volgraph.daemon.daemon import log_state_changes
 from volgraph.graph import Graph, State
 from volgraph.graph.status.diagnosis import diagnose
 from volgraph.graph.status.problems import Impact
 from volgraph.text import SpecWords
-from volgraph.translators import Afr, Client, Memory, Server
+from volgraph.translators import Client, Memory, Server
 from volgraph.translators.cluster.afr.mirror.membership import clients
 
 pytestmark = [pytest.mark.anyio, pytest.mark.both_loops]
@@ -60,7 +61,7 @@ async def servers(count: int) -> AsyncIterator[list[Served]]:
 def open_mirror(*served: Served) -> AbstractAsyncContextManager[Volume]:
     how = {"remote_host": "127.0.0.1", "remote_subvolume": "brick", "reconnect_interval": 0.05}
     replicas = [Client(name, remote_port=each.port, **how) for name, each in zip("ab", served, strict=True)]
-    return volgraph.open(Afr("mirror", replicas))
+    return volgraph.open(blame_mirror("mirror", replicas))
 
 
 async def until(holds: Callable[[], object]) -> None:

@@ -10,13 +10,14 @@ import pytest
 
 import volgraph
 from tests.support.protocol.simulated import PORT, both_backends
+from tests.support.rules import blame_mirror
 from volgraph import Volume
 from volgraph.admin import LocalAdmin, admin_of
 from volgraph.admin.heal import add_restored_entries, entries_only_on
 from volgraph.graph import Graph
 from volgraph.testing.runtime.loop import run
 from volgraph.testing.runtime.network import SimNetwork, simulated
-from volgraph.translators import Afr, Client, Memory, Server
+from volgraph.translators import Client, Memory, Server
 from volgraph.translators.storage.memory import MemoryStore
 
 pytestmark = both_backends
@@ -39,7 +40,9 @@ def client(
 ) -> AbstractAsyncContextManager[Volume]:
     """A mirror of served bricks."""
     replicas = [Client(name, remote_host=f"host-{name}", remote_port=PORT, remote_subvolume=name) for name in names]
-    return volgraph.open(Afr("mirror", replicas, self_heal_daemon=self_heal_daemon), seams=simulated(1, host, network))
+    return volgraph.open(
+        blame_mirror("mirror", replicas, self_heal_daemon=self_heal_daemon), seams=simulated(1, host, network)
+    )
 
 
 def test_many_files_are_healed_over_the_wire(backend: str) -> None:
@@ -119,7 +122,9 @@ def test_new_server_is_healed_after_dead_one_is_forgotten(backend: str) -> None:
         async with serving(network, bricks):
             for step, name in ((LocalAdmin.forget, "b"), (LocalAdmin.accept, "a")):
                 where = {"remote_port": PORT}
-                top = Afr("mirror", [Client(c, remote_host=f"host-{c}", remote_subvolume=c, **where) for c in "abc"])
+                top = blame_mirror(
+                    "mirror", [Client(c, remote_host=f"host-{c}", remote_subvolume=c, **where) for c in "abc"]
+                )
                 async with Graph(top, simulated(2, "admin", network)) as graph:
                     await graph.heard_from_all(5)
                     await step(LocalAdmin(graph), name)
@@ -195,7 +200,7 @@ def with_successor(network: SimNetwork) -> AbstractAsyncContextManager[Volume]:
     replicas = [
         Client(name, remote_host=f"host-{at}", remote_port=PORT, remote_subvolume=at) for name, at in places.items()
     ]
-    return volgraph.open(Afr("mirror", replicas, self_heal_daemon=False), seams=simulated(1, "other", network))
+    return volgraph.open(blame_mirror("mirror", replicas, self_heal_daemon=False), seams=simulated(1, "other", network))
 
 
 def reach(network: SimNetwork, names: str) -> None:

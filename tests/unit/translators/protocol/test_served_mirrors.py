@@ -8,6 +8,7 @@ import attrs
 
 import volgraph
 from tests.support.protocol.simulated import PORT, both_backends
+from tests.support.rules import blame_mirror
 from tests.support.status import health_of
 from volgraph import Volume
 from volgraph.graph import Call, Entries, Entry, Graph, Xattrs
@@ -32,7 +33,7 @@ async def two_sites(network: SimNetwork) -> AsyncIterator[list[Site]]:
     sites = [Site(name, [Memory("a"), Memory("b")]) for name in ("here", "there")]
 
     def served(site: Site) -> Graph:
-        server = Server("server", [Afr("mirror", site.bricks)], listen_port=PORT, auth={"mirror": "*"})
+        server = Server("server", [blame_mirror("mirror", site.bricks)], listen_port=PORT, auth={"mirror": "*"})
         return Graph(server, simulated(1, site.name, network))
 
     async with served(sites[0]), served(sites[1]):
@@ -44,7 +45,7 @@ def over_both(host: str, network: SimNetwork) -> AbstractAsyncContextManager[Vol
         Client(name, remote_host=site, remote_port=PORT, remote_subvolume="mirror")
         for name, site in (("a", "here"), ("b", "there"))
     ]
-    return volgraph.open(Afr("mirror", replicas), seams=simulated(1, host, network))
+    return volgraph.open(blame_mirror("mirror", replicas), seams=simulated(1, host, network))
 
 
 def test_mirror_of_served_mirrors_heals_after_partition(backend: str) -> None:
@@ -114,7 +115,9 @@ def test_swapped_exports_are_reported_with_hint_about_servers(backend: str) -> N
 
         def mirror_of_exports(*served: str) -> Afr:
             where = {"remote_host": "server", "remote_port": PORT}
-            return Afr("m", [Client(f"srv-{n}", remote_subvolume=each, **where) for n, each in enumerate(served)])
+            return blame_mirror(
+                "m", [Client(f"srv-{n}", remote_subvolume=each, **where) for n, each in enumerate(served)]
+            )
 
         async with Graph(server, simulated(1, "server", network)):
             async with volgraph.open(mirror_of_exports("a", "b", "c"), seams=simulated(1, "first", network)) as volume:

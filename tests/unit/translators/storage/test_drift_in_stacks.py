@@ -8,12 +8,13 @@ import pytest
 
 import volgraph
 from tests.support.cluster.served_tree import PORT, Tree
+from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, Call, Graph, Loc, Translator
 from volgraph.graph.xdata import CHANGED, DRIFT_KEY, UNCHANGED
 from volgraph.testing import SimNetwork, run, simulated
 from volgraph.testing.conformance.contents import drift
 from volgraph.testing.conformance.harness import Broken
-from volgraph.translators import Afr, Client, Distribute, Memory, PassThrough, Server, Shard, Unify
+from volgraph.translators import Client, Distribute, Memory, PassThrough, Server, Shard, Unify
 from volgraph.translators.features.shard import shard
 
 
@@ -39,7 +40,7 @@ async def leg(tree: Tree, shape: str, leaf: Memory) -> Translator:
         case "proxy":
             return await tree.serve(PassThrough("proxy", [served]))
         case "inner mirror":
-            return await tree.serve(Afr("inner", [served, Memory("sibling")]))
+            return await tree.serve(blame_mirror("inner", [served, Memory("sibling")]))
         case "distribute":
             return Distribute("spread", [served])
     return served
@@ -49,7 +50,7 @@ async def leg(tree: Tree, shape: str, leaf: Memory) -> Translator:
 def test_mirrors_writes_are_stamped_before_and_after_reconnect(shape: str) -> None:
     async def scenario(tree: Tree) -> None:
         leaf = Memory("leaf")
-        await tree.open(Afr("mirror", [await leg(tree, shape, leaf), Memory("b"), Memory("c")]))
+        await tree.open(blame_mirror("mirror", [await leg(tree, shape, leaf), Memory("b"), Memory("c")]))
         await tree.vol.write_bytes("/f", b"data")
         assert await drift_of(leaf) == UNCHANGED
 
@@ -71,7 +72,7 @@ def test_brick_below_unify_stamps_mirrors_writes() -> None:
     async def scenario(tree: Tree) -> None:
         leaf = Memory("leaf")
         pool = Unify("pool", [await tree.serve(leaf)], namespace=Memory("names"))
-        await tree.open(Afr("mirror", [pool, Memory("b")]))
+        await tree.open(blame_mirror("mirror", [pool, Memory("b")]))
         async with await tree.vol.open("/f", "wb") as file:
             await file.write(b"data")
         assert await drift_of(leaf) == await drift_of(pool) == UNCHANGED
@@ -82,7 +83,7 @@ def test_brick_below_unify_stamps_mirrors_writes() -> None:
 def test_direct_clients_write_to_served_replica_is_drift() -> None:
     async def scenario(tree: Tree) -> None:
         served = await tree.serve(Memory("leaf"))
-        await tree.open(Afr("mirror", [served, Memory("b")]))
+        await tree.open(blame_mirror("mirror", [served, Memory("b")]))
         await tree.vol.write_bytes("/f", b"data")
         assert await drift_of(served) == UNCHANGED
         async with volgraph.open(tree.client("leaf"), seams=simulated(1, "other", tree.network)) as vol:
@@ -96,7 +97,7 @@ def test_write_by_client_attached_below_served_mirror_is_drift() -> None:
     async def scenario(tree: Tree) -> None:
         leaf = Memory("leaf")
         server = Server(
-            "server", [Afr("mirror", [leaf, Memory("b")])], listen_port=PORT, auth={"mirror": "*", "leaf": "*"}
+            "server", [blame_mirror("mirror", [leaf, Memory("b")])], listen_port=PORT, auth={"mirror": "*", "leaf": "*"}
         )
         await tree.stack.enter_async_context(Graph(server, simulated(1, "server", tree.network)))
         for volume, data, expected in (("mirror", b"data", UNCHANGED), ("leaf", b"an edit", CHANGED)):

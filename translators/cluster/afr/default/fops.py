@@ -216,7 +216,7 @@ class DefaultFops(ProtocolFops):
         else:
             there = await object_at(afr, call, target)
         spread = fop.__name__ == "readv" and not call.attributes
-        if afr.strict_reads and not call.attributes:  # attributes reveal a change since the inspection
+        if afr.mode.strict_reads and not call.attributes:  # attributes reveal a change since the inspection
             call = attrs.evolve(call, attributes=True)
         reply: R = await read(afr, call, there, lambda child: getattr(child, fop.__name__)(call, there, *args), spread)
         return reply
@@ -296,7 +296,7 @@ class DefaultFops(ProtocolFops):
     async def _opendir(self, call: Call, loc: Loc, fd: Fd) -> tuple[Acknowledged, Missing]:
         """Open a directory after a fresh inspection, so that the listing reflects other clients' changes so far."""
         afr = self._afr
-        if afr.strict_reads:
+        if afr.mode.strict_reads:
             good = await quorum_copies(afr, call, loc.gfid)
         else:
             good = await readable_copies(afr, call, loc.gfid, fresh=True)
@@ -313,7 +313,7 @@ class DefaultFops(ProtocolFops):
         index = afr.replicas.index
         opened = {index[outcome.child] for outcome in outcomes if outcome.ok}
         lacking = {index[outcome.child] for outcome in outcomes if outcome.errno in ABSENT} - good
-        voters = opened | lacking if afr.strict_reads else opened
+        voters = opened | lacking if afr.mode.strict_reads else opened
         if not afr.replicas.quorum.met(voters) or not opened & good:
             refused = [outcome for outcome in outcomes if not outcome.ok and index[outcome.child] in good]
             raise combined_error(refused or outcomes)
@@ -326,7 +326,11 @@ class DefaultFops(ProtocolFops):
             await afr.files.reopen_or_fail(fd)
         if afr.replicas.unverified and 0 < afr.replicas.unverified.get(fd.gfid, 0) <= QUICK_BYTES_MAX:
             await afr.protocol.repairs.compare(fd.gfid)
-        if afr.may_have_other_clients and not afr.strict_reads and not self._transactions.holds_good_copies(fd.gfid):
+        if (
+            afr.may_have_other_clients
+            and not afr.mode.strict_reads
+            and not self._transactions.holds_good_copies(fd.gfid)
+        ):
             afr.files.refuse_lost(fd)
             return await read_shared_file(afr, call, fd, size, offset, flags)
         return await self.read(Translator.readv, call, fd, size, offset, flags)
@@ -466,7 +470,7 @@ class DefaultFops(ProtocolFops):
         if not offset or listing is None or listing.has_unknown_objects:
             marks = afr.replicas.keys.asked
         asking = call.with_xdata({**(call.xdata or {}), **marks}) if marks else call
-        certain = afr.strict_reads and not call.internal
+        certain = afr.mode.strict_reads and not call.internal
 
         async def compare(listing: JoinedListing, entries: Sequence[Entry]) -> None:
             await compare_listed(listing, call.with_xdata(marks), fd, size, offset, entries)
@@ -497,7 +501,7 @@ class DefaultFops(ProtocolFops):
         always consults a quorum.
         """
         afr = self._afr
-        return not afr.known_children and not afr.strict_reads
+        return not afr.known_children and not afr.mode.strict_reads
 
     async def _list_unmarked(self, call: Call, fd: Fd, size: int, offset: int) -> Entries | None:
         """Return one replica's listing if no replica is blamed for anything, or None if one may be.

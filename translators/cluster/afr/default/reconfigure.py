@@ -32,7 +32,7 @@ from ..mirror.locks.held import HeldLocks
 from ..mirror.members import Reject
 from ..mirror.membership.admission import was_removed
 from ..mirror.membership.last_use import LastUse, last_use
-from ..mirror.membership.mode import require_matching_mode
+from ..mirror.membership.markers import require_matching_mode
 from ..mirror.membership.reconfigure import (
     changing_members,
     clear_markers,

@@ -3,6 +3,7 @@
 Start here:
 
     protocol       the interface that each protocol implements
+    mode           which protocol a mirror follows, and the options that derive from that
     assembly       construction, child events and operator commands
     replica_set    the state that all components share; read replica selection
     query          asking the replicas: found, absent or unknown

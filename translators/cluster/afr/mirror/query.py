@@ -80,7 +80,7 @@ async def query(
     replicas = afr.replicas
     nodes = replicas.children_up() if on is None else [afr.children[replica] for replica in sorted(on)]
     answers = call_each(nodes, lookup_path, call, path_hint) if path_hint else wind(nodes, Translator.lookup, call, loc)
-    if not afr.laggard_timeout:
+    if not afr.mode.laggard_timeout:
         outcomes = await answers.all()
     elif on is None:
         outcomes = await afr.fencing.gather(answers, replicas.known_readable(loc.gfid) or frozenset(replicas.up))

@@ -90,7 +90,7 @@ class ReadChoice:
         """Build the choice from an afr's options. A child is near if nothing below it is in another process."""
         names = [child.name for child in afr.children]
         shared = used_by_others(afr.children)  # the other replicas may lack what was written there
-        preferred = names.index(afr.read_subvolume) if afr.read_subvolume in names else min(shared, default=None)
+        preferred = names.index(afr.preferred_name) if afr.preferred_name in names else min(shared, default=None)
         far = {n for n, child in enumerate(afr.children) if any(node.remote for node in children_first(child))}
         near = frozenset(range(len(names))) - far if afr.choose_local and far else frozenset[int]()
         if afr.arbiter_count:
@@ -296,7 +296,13 @@ class ReplicaSet(AfrSettings):
         """Learn from a lookup whether its caller is a mirror."""
         if call.xdata:
             self.mirrors_above.observe(call, call.xdata)
-            self.is_inner = self.is_inner or call.client in self.mirrors_above
+            if not self.is_inner and call.client in self.mirrors_above:
+                self.is_inner = True
+                self.update_mode()
+
+    def update_mode(self) -> None:
+        """Derive the mode again, because the mirror has learned what is above or below it."""
+        raise NotImplementedError
 
     def read_child(self, good: Collection[int], gfid: Gfid, spread: bool = False) -> int:
         """Choose the good copy that supplies a reply, preferably one with the current link count and size."""

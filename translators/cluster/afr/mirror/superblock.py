@@ -528,6 +528,12 @@ def parse_key(key: str, siblings: Container[str] = ()) -> tuple[str, Field] | No
     return None
 
 
+def is_key_of(afr: str, key: str) -> bool:
+    """Return whether a root key is in the superblock of this mirror."""
+    generation = _GENERATION_KEY.fullmatch(key)
+    return key in keys(afr) or (generation is not None and generation[1] == afr)
+
+
 def decode(afr: str, xattrs: Xdata | None) -> Superblock:
     """Decode the superblock of the named afr from the xattrs of a root."""
     values = _values(xattrs)

@@ -4,8 +4,9 @@ import pytest
 
 import volgraph
 from tests.support.cluster.bench import FaultyLink
+from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, Call, Loc
-from volgraph.translators import Afr, Memory
+from volgraph.translators import Memory
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
@@ -14,7 +15,7 @@ NAME = ".glusterfs-anonymous-inode-5f0c3a52-9a0b-4d7e-8e64-0a1b2c3d4e5f"
 
 async def test_anonymous_inode_directory_is_hidden_protected_and_not_healed(anyio_backend: str) -> None:
     a, b = (FaultyLink(name, [Memory(f"{name}-brick")]) for name in "ab")
-    async with volgraph.open(Afr("mirror", [a, b], self_heal_daemon=False)) as volume:
+    async with volgraph.open(blame_mirror("mirror", [a, b], self_heal_daemon=False)) as volume:
         await volume.mkdir("/d")
         own = Loc(parent=ROOT_GFID, name=NAME.encode())
         await a.mkdir(Call(xdata={"gfid-req": a.seams.new_gfid()}), own, 0o700, 0)

@@ -8,10 +8,11 @@ import attrs
 import pytest
 
 import volgraph
+from tests.support.rules import blame_mirror
 from volgraph import Translator
 from volgraph.graph import ROOT_LOC, Call, Fd, Flock, Loc, LockCommand, LockType
 from volgraph.testing import run
-from volgraph.translators import Afr, Memory
+from volgraph.translators import Memory
 from volgraph.translators.cluster.distribute.locks import layout_lock, locked
 
 
@@ -48,7 +49,7 @@ class DelegatingBuggy(Buggy):
 
 def mirror_over(kind, stores=None, **bug):
     disks = [Memory(name, **({"store": stores[name]} if stores else {})) for name in "abc"]
-    return Afr("m", [kind("x", disks[:1], **bug), *disks[1:]]), disks
+    return blame_mirror("m", [kind("x", disks[:1], **bug), *disks[1:]]), disks
 
 
 @pytest.mark.parametrize(

@@ -7,9 +7,10 @@ import pytest
 
 import volgraph
 from tests.support.cluster.bench import FaultyLink
+from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Loc, XattropKind
 from volgraph.testing import run, simulated
-from volgraph.translators import Afr, Memory
+from volgraph.translators import Memory
 from volgraph.translators.cluster.afr.mirror.changelog import Kind, packed
 from volgraph.translators.cluster.afr.mirror.superblock import FIELDS, IDENTITY, keys, parse_key
 
@@ -27,7 +28,7 @@ def test_ambiguous_root_key_parses_as_another_mirrors_identity():
 
 def open_mirror(name, stores, seed, **options):
     children = [FaultyLink(replica, [Memory(f"{replica}-disk", store=store)]) for replica, store in stores.items()]
-    return volgraph.open(Afr(name, children, self_heal_daemon=False, **options), seams=simulated(seed))
+    return volgraph.open(blame_mirror(name, children, self_heal_daemon=False, **options), seams=simulated(seed))
 
 
 def new_stores(*names):
@@ -43,7 +44,7 @@ def test_accept_refuses_foreign_disk_whatever_its_mirror_name(other):
         async with open_mirror(other, theirs, 2) as vol:
             await vol.write_bytes("/theirs", b"theirs")
         bricks = [Memory("a", store=ours["a"])], FaultyLink("b", [Memory("disk", store=theirs["y"])], reachable=False)
-        async with volgraph.open(Afr("photos", [*bricks[0], bricks[1]]), seams=simulated(3)) as vol:
+        async with volgraph.open(blame_mirror("photos", [*bricks[0], bricks[1]]), seams=simulated(3)) as vol:
             bricks[1].come_up()
             with pytest.raises(OSError, match=f"another mirror, {other} "):
                 await vol.heal(accept="b")
@@ -81,7 +82,7 @@ def test_stored_blame_against_a_replica_named_dirty_still_counts(renamed):
 
 def test_replica_name_resembling_reserved_key_causes_warning():
     names = "b", "dirty", "b.dirty", "b.volgraph-id"
-    assert [len(Afr("m", [Memory("a"), Memory(name)]).warnings()) for name in names] == [0, 1, 1, 1]
+    assert [len(blame_mirror("m", [Memory("a"), Memory(name)]).warnings()) for name in names] == [0, 1, 1, 1]
 
 
 @pytest.mark.parametrize("key", keys("m", positions=[0]))

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from tests.support.cluster.bench import Bench, FaultyLink
+from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, Call, Fd, Graph, Loc, NewAttributes, Translator, XattropKind, fail
 from volgraph.translators.cluster.afr import Afr, HealReport
 from volgraph.translators.cluster.afr.mirror.changelog import Kind, packed
@@ -23,8 +24,8 @@ async def binary_tree(**options: Any) -> AsyncIterator[Bench]:
     options |= {"self_heal_daemon": False, "known_children": False}
     bricks = [Memory(f"m{number}") for number in range(4)]
     links = [FaultyLink(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
-    left, right = Afr("left", links[:2], **options), Afr("right", links[2:], **options)
-    top = Afr("top", [left, right], **options)
+    left, right = blame_mirror("left", links[:2], **options), blame_mirror("right", links[2:], **options)
+    top = blame_mirror("top", [left, right], **options)
     async with Graph(top) as graph:
         yield Bench(graph, top, links, bricks)
 
@@ -139,8 +140,8 @@ async def test_strict_reads_do_not_block_heal_of_suspect_inner_mirror() -> None:
     """Its first replica, which every quorum needs, has lost power."""
     bricks = [Memory(f"b{number}") for number in range(4)]
     options: dict[str, Any] = {"quorum_type": "auto", "strict_reads": True, "self_heal_daemon": False}
-    pairs = [Afr(name, two, **options) for name, two in (("left", bricks[:2]), ("right", bricks[2:]))]
-    top = Afr("top", pairs, **options)
+    pairs = [blame_mirror(name, two, **options) for name, two in (("left", bricks[:2]), ("right", bricks[2:]))]
+    top = blame_mirror("top", pairs, **options)
     async with Graph(top) as graph:
         await graph.heard_from_all(5)
         bench = Bench(graph, top, [], bricks)
@@ -254,7 +255,7 @@ async def test_inner_split_brain_is_not_resolved_while_third_replica_offline() -
     bricks = [Memory(f"m{number}") for number in range(4)]
     links = [FaultyLink(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
     options: dict[str, Any] = {"self_heal_daemon": False, "known_children": False, "quorum_type": "none"}
-    top = Afr("top", (links[0], Afr("right", links[1:], **options)), **options)
+    top = blame_mirror("top", (links[0], blame_mirror("right", links[1:], **options)), **options)
     async with Graph(top) as graph:
         bench = Bench(graph, top, links, bricks)
         gfid = await bench.mkdir("d")
@@ -361,8 +362,8 @@ async def test_outer_heal_repairs_inner_suspect_before_trusting_the_pair() -> No
     """The outer mirror sees only the replica that lost nothing."""
     bricks = [Memory(f"b{number}") for number in range(4)]
     options: dict[str, Any] = {"quorum_type": "auto", "self_heal_daemon": False}
-    pairs = [Afr(name, two, **options) for name, two in (("left", bricks[:2]), ("right", bricks[2:]))]
-    top = Afr("top", pairs, **options)
+    pairs = [blame_mirror(name, two, **options) for name, two in (("left", bricks[:2]), ("right", bricks[2:]))]
+    top = blame_mirror("top", pairs, **options)
     async with Graph(top) as graph:
         await graph.heard_from_all(5)
         bench = Bench(graph, top, [], bricks)

@@ -6,10 +6,11 @@ import pytest
 import volgraph
 from tests.support.kit.replica_wrappers import NoJournal
 from tests.support.protocol.wired import wired
+from tests.support.rules import blame_mirror
 from tests.support.waiting import HANG_SECONDS, POLL_SECONDS
 from volgraph import Translator
 from volgraph.graph import EVERYTHING, link, misplaced_nodes
-from volgraph.translators import Afr, Distribute, Memory, Unify
+from volgraph.translators import Distribute, Memory, Unify
 from volgraph.volspec import parse
 
 pytestmark = pytest.mark.anyio
@@ -30,7 +31,7 @@ def distribute():
     ],
 )
 async def test_status_and_log_warn_of_replica_without_journal(leg, warns, caplog):
-    async with volgraph.open(Afr("mirror", [Memory("a"), leg()]), wait=60) as vol:
+    async with volgraph.open(blame_mirror("mirror", [Memory("a"), leg()]), wait=60) as vol:
         await vol.write_bytes("/f", b"text")
         with anyio.fail_after(HANG_SECONDS):  # the healer's first pass may see the write in progress
             while (health := await vol.health()).verdict == "healing":  # noqa: ASYNC110

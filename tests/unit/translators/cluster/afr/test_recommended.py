@@ -5,6 +5,7 @@ import pytest
 import volgraph
 from tests.support.mirrors import recommended_memory_mirror
 from tests.support.paths import ROOT
+from tests.support.rules import blame_mirror
 from volgraph.translators import Afr, Client, Memory, Trace
 from volgraph.volspec import load
 
@@ -41,7 +42,7 @@ def test_keywords_add_and_override_options():
 
 
 def test_plain_constructor_sets_no_option():
-    assert options_of(Afr("mirror", list(map(client, "abc")))) == {}
+    assert options_of(blame_mirror("mirror", list(map(client, "abc")))) == {}
 
 
 def test_subclass_builds_its_own_class():

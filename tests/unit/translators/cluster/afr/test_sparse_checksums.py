@@ -3,15 +3,16 @@
 import pytest
 
 import volgraph
+from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, Call, Loc
-from volgraph.translators import Afr, Memory
+from volgraph.translators import Memory
 from volgraph.translators.cluster.afr.default.heal.compare import BLOCK_BYTES, checksums
 
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("size", [7 * BLOCK_BYTES, 7 * BLOCK_BYTES + 5])
 async def test_sparse_file_has_the_checksum_of_its_dense_copy(size):
-    async with volgraph.open(mirror := Afr("mirror", [Memory("a"), Memory("b")])) as volume:
+    async with volgraph.open(mirror := blame_mirror("mirror", [Memory("a"), Memory("b")])) as volume:
         async with volume.open("/sparse", "wb") as file:
             await file.pwrite(b"data", 3 * BLOCK_BYTES - 2)
             await file.truncate(size)

@@ -22,10 +22,11 @@ import pytest
 
 import volgraph
 from tests.support.protocol.fixed_latency import FixedLatencyNetwork
+from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, Call, ChildDown, ChildUp, Fd, Flock, Gfid, Graph, Loc, Seams
 from volgraph.graph.xdata import MISSED_KEY
 from volgraph.testing import run, simulated
-from volgraph.translators import Afr, Client, Memory, Server
+from volgraph.translators import Client, Memory, Server
 from volgraph.translators.common.missed_changes import LACKED, NOTHING, UNKNOWN, replica_tag, unpack
 
 GOLDEN = Path(__file__).with_name("afr_traces.txt")
@@ -317,7 +318,7 @@ async def record_scenario(name, trace):
             server = Server(f"{replica}-server", [bricks[replica]], listen_port=port, auth={replica: "*"})
             await stack.enter_async_context(Graph(server, seams()))
             children[replica] = Client(replica, remote_host="far", remote_port=port, remote_subvolume=replica)
-        afr = Afr("m", list(children.values()), self_heal_daemon=False, **options)
+        afr = blame_mirror("m", list(children.values()), self_heal_daemon=False, **options)
         vol = await stack.enter_async_context(volgraph.open(afr, seams=seams(), wait=60))
         await vol.write_bytes("/f", b"old text")
         await vol.mkdir("/d")

@@ -8,10 +8,11 @@ import attrs
 import pytest
 
 import volgraph
+from tests.support.rules import blame_mirror
 from volgraph import testing
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Translator, fail
 from volgraph.graph.features import LISTING_BYTES, features_of
-from volgraph.translators import Afr, Distribute, Memory
+from volgraph.translators import Distribute, Memory
 from volgraph.translators.cluster.distribute import readdir
 
 PART_BYTES = 1000
@@ -104,4 +105,4 @@ def test_only_multi_child_distribute_advertises_large_readdir_size():
     several = Distribute("dht", [Memory("a"), Memory("b")])
     assert features_of(SlowListing("above", [several])).readdir_size == readdir.PAGE_BYTES
     assert features_of(Distribute("one", [Memory("c")])).readdir_size == LISTING_BYTES
-    assert features_of(Afr("mirror", [several, Memory("d")])).readdir_size == LISTING_BYTES
+    assert features_of(blame_mirror("mirror", [several, Memory("d")])).readdir_size == LISTING_BYTES

@@ -15,6 +15,7 @@ import pytest
 import volgraph
 from tests.support.cluster import pool_admin
 from tests.support.cluster.unify_bench import Disks, FaultPlan, error_of, unified
+from tests.support.rules import blame_mirror
 from tests.support.status import findings
 from volgraph import Translator, Volume
 from volgraph.admin import admin_of
@@ -38,7 +39,7 @@ def pool(root: Path, *children: str | Afr) -> Unify:
 
 
 def mirror_of_members(root: Path, names: str) -> Afr:
-    return Afr("mirror", [brick(root, name) for name in names])
+    return blame_mirror("mirror", [brick(root, name) for name in names])
 
 
 async def write(spec: Unify | Afr, **files: bytes) -> None:

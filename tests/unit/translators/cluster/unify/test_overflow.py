@@ -12,9 +12,10 @@ import pytest
 
 import volgraph
 from tests.support.cluster.unify_bench import error_of
+from tests.support.rules import blame_mirror
 from volgraph.graph import Translator, fail
 from volgraph.graph.admin import Checkable, find
-from volgraph.translators import Afr, Memory, Unify
+from volgraph.translators import Memory, Unify
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
@@ -122,7 +123,7 @@ async def test_overflow_obeys_scheduler_restrictions(options: dict[str, Any]) ->
 
 async def test_overflow_does_not_move_file_to_fewer_replicas() -> None:
     single = Memory("single")
-    mirror = Afr("mirror", [Memory(name, size_limit=2 * MIB) for name in "ab"])
+    mirror = blame_mirror("mirror", [Memory(name, size_limit=2 * MIB) for name in "ab"])
     async with volgraph.open(pool_of(mirror, single)) as vol:
         assert await error_of(vol.write_bytes("/f", DATA)) == errno.ENOSPC
         assert files_on(single) == []
@@ -130,7 +131,7 @@ async def test_overflow_does_not_move_file_to_fewer_replicas() -> None:
 
 async def test_file_overflows_from_one_mirror_to_another() -> None:
     small, large = ([Memory(f"{size}{n}", size_limit=size * MIB) for n in "ab"] for size in (2, 16))
-    async with volgraph.open(pool_of(Afr("small", small), Afr("large", large))) as vol:
+    async with volgraph.open(pool_of(blame_mirror("small", small), blame_mirror("large", large))) as vol:
         await vol.write_bytes("/f", DATA)
         assert await vol.read_bytes("/f") == DATA
         assert [files_on(disk) for disk in (*small, *large)] == [[], [], ["/f"], ["/f"]]

@@ -11,6 +11,7 @@ import volgraph
 from tests.support.cluster import pool_admin
 from tests.support.cluster.path_fops import PathFops
 from tests.support.cluster.unify_bench import Disks, FaultyBrick, RemoteFaultyBrick, placement_violations
+from tests.support.rules import blame_mirror
 from volgraph.graph import Flock, Graph, LockCommand, LockType, Translator
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.unify import Unify
@@ -53,7 +54,7 @@ async def mirror_of_unifies() -> AsyncIterator[tuple[PathFops, Gates, Afr]]:
         Unify(side, [brick(f"{side}-{child}", children) for child in "01"], namespace=brick(f"{side}-names", children))
         for side in ("left", "right")
     ]
-    top = Afr("mirror", unifies, self_heal_daemon=False, known_children=False)
+    top = blame_mirror("mirror", unifies, self_heal_daemon=False, known_children=False)
     async with Graph(top) as graph:
         yield PathFops(graph, top), children, top
 
@@ -62,7 +63,9 @@ async def mirror_of_unifies() -> AsyncIterator[tuple[PathFops, Gates, Afr]]:
 async def unify_of_mirrors() -> AsyncIterator[tuple[PathFops, Gates, list[Afr]]]:
     children: Gates = {}
     mirrors = [
-        Afr(name, [brick(f"{name}-{copy}", children) for copy in "ab"], self_heal_daemon=False, known_children=False)
+        blame_mirror(
+            name, [brick(f"{name}-{copy}", children) for copy in "ab"], self_heal_daemon=False, known_children=False
+        )
         for name in ("names", "first", "second")
     ]
     top = Unify("one", mirrors[1:], namespace=mirrors[0])
@@ -158,7 +161,7 @@ async def test_background_heal_starts_when_brick_below_unify_reconnects() -> Non
         Unify(side, [brick(f"{side}-{child}", children) for child in "01"], namespace=brick(f"{side}-names", children))
         for side in ("left", "right")
     ]
-    top = Afr("mirror", unifies, known_children=False)
+    top = blame_mirror("mirror", unifies, known_children=False)
     async with Graph(top) as graph:
         bench = PathFops(graph, top)
         await fill(bench)

@@ -9,10 +9,11 @@ import pytest
 import volgraph
 from tests.support.protocol.simulated import fails
 from tests.support.protocol.trees import Site, client, new_site
+from tests.support.rules import blame_mirror
 from volgraph.admin.health import Health
 from volgraph.graph.host import EBADFD
 from volgraph.testing import SimNetwork, run
-from volgraph.translators import Afr, Memory
+from volgraph.translators import Memory
 from volgraph.translators.protocol.client.connection import Endpoint, parse_endpoints
 
 LEAVES = ("one", "two")
@@ -57,7 +58,7 @@ def with_standby(test: Callable[[Site], Awaitable[None]], network: SimNetwork | 
             for name in (*LEAVES, "west"):
                 await site.serve(Memory(name))
             for host in ("first", "second"):
-                await site.serve(Afr("east", [client(leaf) for leaf in LEAVES]), host)
+                await site.serve(blame_mirror("east", [client(leaf) for leaf in LEAVES]), host)
                 await anyio.sleep(5)
             with anyio.fail_after(600):
                 await test(site)
@@ -87,7 +88,7 @@ def isolate_from_leaves(site: Site) -> None:
 @pytest.mark.expires_leases
 def test_standby_takes_over_open_file(fault: Callable[[Site], None]) -> None:
     async def test(site: Site) -> None:
-        async with site.open(Afr("top", [east(), client("west")])) as vol:
+        async with site.open(blame_mirror("top", [east(), client("west")])) as vol:
             async with await vol.open("/log", "w") as file:
                 await file.write(b"before ")
                 fault(site)

@@ -10,6 +10,7 @@ import pytest
 
 from tests.support.clock import jump
 from tests.support.protocol.simulated import CALL, PORT, RawPeer, create_file, fails
+from tests.support.rules import blame_mirror
 from tests.support.waiting import until
 from volgraph.graph import ROOT_LOC, EntryLockCommand, Fd, Flock, Graph, Loc, LockCommand, ReplyFuture, Translator
 from volgraph.testing.runtime.network import SimNetwork, simulated
@@ -63,7 +64,7 @@ class Site(AsyncExitStack):
                 return remote("near", "to-far")
         for host in "abc":
             await self.serve(host)
-        return Afr("mirror", [remote(host) for host in "abc"])
+        return blame_mirror("mirror", [remote(host) for host in "abc"])
 
     def freeze(self, host="holder", seconds=FOREVER):
         self.network.freeze(host, seconds)
@@ -122,7 +123,7 @@ async def test_only_silent_holder_of_wanted_lock_is_disconnected(stack, kind, wa
 async def test_lock_waiter_waits_one_lease_for_all_replicas(kind, seconds):
     async with Site() as site:
         holder = await site.run("holder", await site.stack("served replicas"))
-        waiter = await site.run("waiter", Afr("mirror", [remote(host) for host in "abc"]))
+        waiter = await site.run("waiter", blame_mirror("mirror", [remote(host) for host in "abc"]))
         fds = await shared_file(holder, waiter)
         await anyio.sleep(30)
         await lock(holder, kind, fds[0])

@@ -14,6 +14,7 @@ import pytest
 import volgraph
 from tests.proofs.power_loss.failing_disk import HangingDisk, InterceptingDisk
 from tests.support.clock import jump
+from tests.support.rules import blame_mirror
 from tests.support.scenarios.brick_contents import contents, differences, pending_heals
 from tests.support.storage.bricks import PosixBench, condition, fails, running
 from tests.support.storage.disk_faults import (
@@ -41,7 +42,7 @@ from volgraph.graph import (
     State,
 )
 from volgraph.graph.runtime.seams import Pool
-from volgraph.translators import Afr, Posix
+from volgraph.translators import Posix
 from volgraph.translators.storage.posix.disk.health import GRACE_SECONDS
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time(autojump=False)]
@@ -60,7 +61,7 @@ async def test_mirror_survives_hung_disk_and_heals_it_afterwards(tmp_path: Path)
     healthy = Posix("well", directory=str(tmp_path / "well"))
     other = Posix("other", directory=str(tmp_path / "other"))
     async with (
-        volgraph.open(Afr("mirror", [failing, healthy]), seams=seams_with(disk)) as volume,
+        volgraph.open(blame_mirror("mirror", [failing, healthy]), seams=seams_with(disk)) as volume,
         volgraph.open(other) as unrelated,
     ):
         await volume.write_bytes("/f", b"before")
@@ -204,7 +205,7 @@ async def test_replica_hanging_at_startup_is_down_and_comes_up_later(tmp_path: P
     disk = HangingDisk(tmp_path / "sick")
     failing = Posix("sick", directory=str(tmp_path / "sick"), **_WORKER)
     healthy = Posix("well", directory=str(tmp_path / "well"))
-    async with timing_out(disk), Graph(Afr("mirror", [failing, healthy]), seams_with(disk)):
+    async with timing_out(disk), Graph(blame_mirror("mirror", [failing, healthy]), seams_with(disk)):
         reason = failing.down_reason
         disk.resume()
         await wait_for_state(failing, State.UP)
@@ -271,7 +272,7 @@ async def test_hung_fsync_does_not_block_fsync_on_another_brick(tmp_path: Path) 
         (tmp_path / name).mkdir()
     disk = HangingDisk(tmp_path / "sick")
     failing, healthy = (Posix(name, directory=str(tmp_path / name), io_mode="inline") for name in ("sick", "well"))
-    async with Graph(Afr("mirror", [failing, healthy]), seams_with(disk)):
+    async with Graph(blame_mirror("mirror", [failing, healthy]), seams_with(disk)):
         benches = [PosixBench(brick, tmp_path / brick.name) for brick in (failing, healthy)]
         one, two = [await bench.opened(await bench.file(b"f")) for bench in benches]
         results: list[object] = []

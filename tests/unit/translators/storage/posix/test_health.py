@@ -15,6 +15,7 @@ import anyio.to_thread
 import pytest
 
 from tests.proofs.power_loss.failing_disk import HangingDisk, InterceptingDisk
+from tests.support.rules import blame_mirror
 from tests.support.storage.bricks import PosixBench, condition, fails, in_both_modes, running
 from tests.support.storage.disk_faults import SECONDS, TIMEOUT, outcomes, seams_with, timing_out, wait_for_state
 from tests.support.waiting import until
@@ -22,7 +23,7 @@ from volgraph.graph import ROOT_GFID, Call, Flock, Graph, Loc, LockCommand, Lock
 from volgraph.graph.runtime.mounts import DISKS
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import SPEC, Code
-from volgraph.translators import Afr, Posix
+from volgraph.translators import Posix
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time(autojump=False)]
 
@@ -299,7 +300,7 @@ async def test_brick_comes_up_when_its_disk_is_mounted_late(tmp_path: Path, io_m
         await bench.file(b"f", b"data")
     mount_point.rename(unmounted)
     late = Posix("late", directory=str(mount_point), io_mode=io_mode, **FREQUENT_CHECKS)
-    async with Graph(Afr("mirror", [late, Posix("well", directory=str(tmp_path / "well"))])):
+    async with Graph(blame_mirror("mirror", [late, Posix("well", directory=str(tmp_path / "well"))])):
         assert late.state is State.DOWN
         mount_point.mkdir()
         await anyio.sleep(0.1)

@@ -13,6 +13,7 @@ import pytest
 import volgraph
 from tests.proofs.power_loss.failing_disk import InterceptingDisk
 from tests.support.protocol.wired import wired
+from tests.support.rules import blame_mirror
 from tests.support.storage.bricks import PosixBench, running
 from tests.support.storage.disk_faults import seams_with, wait_for_state
 from volgraph.graph import ROOT_GFID, Call, Flock, Graph, Loc, LockCommand, State
@@ -170,11 +171,11 @@ class Subclass(Posix):
 
 
 STACKS = {
-    "server": lambda brick, server: Afr("top", [brick, server]),
+    "server": lambda brick, server: blame_mirror("top", [brick, server]),
     "strict": lambda brick, server: Afr("top", [brick, server, Memory("m")], strict_writes=True),
-    "nested": lambda brick, server: Afr("top", [Afr("inner", [brick, Memory("m")]), server]),
-    "local": lambda brick, server: Afr("top", [brick, Memory("m")]),
-    "served": lambda brick, server: Afr("top", [wired(brick), server]),
+    "nested": lambda brick, server: blame_mirror("top", [blame_mirror("inner", [brick, Memory("m")]), server]),
+    "local": lambda brick, server: blame_mirror("top", [brick, Memory("m")]),
+    "served": lambda brick, server: blame_mirror("top", [wired(brick), server]),
     "pool": lambda brick, server: Unify("top", [brick, server], namespace=Memory("m")),
 }
 

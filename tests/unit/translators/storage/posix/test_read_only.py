@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from tests.proofs.power_loss.failing_disk import FailingDisk, InterceptingDisk
+from tests.support.rules import blame_mirror
 from tests.support.storage.bricks import AS_ROOT, condition, fails, in_both_modes, running
 from tests.support.storage.disk_faults import seams_with
 from tests.support.storage.posix_cases import CASES, PopulatedBrick, at
@@ -21,7 +22,7 @@ from tests.support.storage.unprivileged import as_user, user_directory
 from tests.support.waiting import until
 from volgraph.graph import ROOT_GFID, Call, Fd, Graph, Loc, Seams, State
 from volgraph.graph.status import Code
-from volgraph.translators import Afr, Locks, Memory, Posix
+from volgraph.translators import Locks, Memory, Posix
 from volgraph.translators.storage.posix.disk.diagnose import CHANGING_CALLS, CHANGING_FLAGS
 
 pytestmark = pytest.mark.anyio
@@ -127,7 +128,7 @@ async def test_read_only_brick_below_cluster_is_down(tmp_path: Path) -> None:
     """The mirror continues without the replica, and heals it once it is writable again."""
     await populate(tmp_path, "auto")
     brick = Posix("brick", directory=str(tmp_path))
-    async with Graph(Afr("mirror", [brick, Memory("other")]), read_only()):
+    async with Graph(blame_mirror("mirror", [brick, Memory("other")]), read_only()):
         assert brick.state is State.DOWN
         assert "Read-only file system" in brick.down_reason
     async with Graph(Locks("locks", [Posix("brick", directory=str(tmp_path))]), read_only()) as alone:

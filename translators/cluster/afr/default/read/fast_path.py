@@ -35,7 +35,7 @@ def fast_lookup(
     up = replicas.up
     if voters != up or outcomes.keys() != up or epoch != replicas.epoch:
         return None
-    if afr.strict_reads or afr.suspects.children or replicas.keys.arbiters:
+    if afr.mode.strict_reads or afr.suspects.children or replicas.keys.arbiters:
         return None
     first = _unanimous_object(afr, outcomes)
     if first is None:

@@ -38,7 +38,9 @@ async def settle_inode(afr: DefaultMirror, gfid: Gfid) -> None:
         if error.errno not in ABSENT:
             raise
         return  # an open file without a name cannot be healed
-    if kinds := inspection.unsettled(quorum):
+    if afr.mode.is_guarded and not quorum.met(inspection.readable | inspection.witnesses):
+        await afr.protocol.repairs.heal_now(gfid)  # rule M6
+    elif kinds := inspection.unsettled(quorum):
         await afr.protocol.repairs.heal_now(gfid, kinds)
     afr.replicas.inodes[gfid].settled_at = moment
 
@@ -198,21 +200,21 @@ REQUEST_ERRNOS = frozenset(
 
 async def good_copies(afr: DefaultMirror, call: Call, gfid: Gfid) -> frozenset[int]:
     """Return the authoritative copies of an object. With `strict-reads`, only those that a quorum agrees on."""
-    return await (quorum_copies if afr.strict_reads else readable_copies)(afr, call, gfid)
+    return await (quorum_copies if afr.mode.strict_reads else readable_copies)(afr, call, gfid)
 
 
 async def read[R](
     afr: DefaultMirror, call: Call, target: Loc | Fd, ask: Callable[[Translator], Awaitable[R]], spread: bool = False
 ) -> R:
     """Call `ask` on one good copy of `target`, and on the next if that fails. For `spread`, see `ReadChoice.of`."""
-    if afr.strict_reads:
+    if afr.mode.strict_reads:
         return await _read_strictly(afr, call, target, ask, spread)
     good = afr.replicas.known_readable(target.gfid) or await _inspect_for_read(afr, call, target)
     first = afr.read_child(good, target.gfid, spread)
     in_flight = afr.choice.in_flight
     in_flight[first] += 1
     try:
-        if afr.laggard_timeout:
+        if afr.mode.laggard_timeout:
             return await afr.fencing.ask_one(first, ask, good - {first})
         return await ask(afr.children[first])
     except OSError as error:

@@ -720,7 +720,7 @@ async def _reply(
     afr.replicas.inodes[gfid].learn(inspection)
     if loc.named and not settled and _may_be_edited(afr, gfid, inspection) and await afr.protocol.repairs.examine(gfid):
         return await lookup(afr, call, loc, settled=True)  # the edit is journaled now
-    if afr.strict_reads and not call.internal and may_be_undone(afr, inspection):
+    if afr.mode.strict_reads and not call.internal and may_be_undone(afr, inspection):
         certain = await _quorum_reply(afr, call, outcomes, inspection, gfid)
         if certain is not None:
             return certain
@@ -877,6 +877,6 @@ async def hinted_lookup(afr: DefaultMirror, call: Call, path_hint: PathHint) -> 
     """
     known_readable, up = afr.replicas.known_readable, afr.replicas.up
     for place in path_hint:
-        if afr.strict_reads or known_readable(place.parent) != up:
+        if afr.mode.strict_reads or known_readable(place.parent) != up:
             return await lookup_components(afr, call, path_hint)
     return await lookup(afr, call, path_hint[-1], path_hint=path_hint)

@@ -127,7 +127,7 @@ class JoinedListing:
             await compare(self, reply.entries)
         self._seen.update([entry.name for entry in reply.entries])
         self._returned.update({entry.offset: (entry.name, entry.kind) for entry in reply.entries})
-        if not reply.end or (self.afr.strict_reads and self._first_is_complete(fd.gfid)):
+        if not reply.end or (self.afr.mode.strict_reads and self._first_is_complete(fd.gfid)):
             return reply
         await self._complete(call, fd.gfid)
         if self._offsets is None:
@@ -274,7 +274,7 @@ class JoinedListing:
                 entries = {entry.name: entry for entry in await listing}
                 lacking = self._seen - entries.keys()
             except OSError:  # its other entries are listed next time, if it replies then
-                if afr.strict_reads and afr.replicas.inodes[gfid].split:
+                if afr.mode.strict_reads and afr.replicas.inodes[gfid].split:
                     raise
                 listed = self._partial_listings[child] if child in afr.choice.shared & afr.replicas.up else ()
                 entries, lacking = {entry.name: entry for entry in listed}, set()
@@ -313,7 +313,7 @@ async def _checked(afr: DefaultMirror, call: Call, parent: Gfid, entry: Entry) -
     except OSError as error:  # an entry in split-brain is listed, since the operator must resolve it
         if error.errno in ABSENT:
             return None
-        if afr.strict_reads and not afr.replicas.all_online:
+        if afr.mode.strict_reads and not afr.replicas.all_online:
             raise  # only the offline replica may know whether it exists
         return Entry(entry.name, entry.offset, entry.kind)
     return Entry(entry.name, entry.offset, found.iatt.kind >> 12)

@@ -85,7 +85,7 @@ class FastTransaction(Transaction):
         participants = self.participants
         everywhere = len(participants.live) == len(self.afr.replicas.keys.pending)
         return everywhere and not (
-            self.outcome_unknown or participants.blamed or self.unstable or self.afr.laggard_timeout
+            self.outcome_unknown or participants.blamed or self.unstable or self.afr.mode.laggard_timeout
         )
 
     @property
@@ -107,7 +107,7 @@ def is_healthy(afr: DefaultMirror, gfids: Collection[Gfid] = ()) -> bool:
     """
     replicas = afr.replicas
     is_complete = len(replicas.up) == len(replicas.keys.pending)
-    return is_complete and not afr.laggard_timeout and all(map(replicas.last_all_good, gfids))
+    return is_complete and not afr.mode.laggard_timeout and all(map(replicas.last_all_good, gfids))
 
 
 # --- compound calls ---------------------------------------------------------------------------------------------------
@@ -126,7 +126,7 @@ def accept_compound(afr: DefaultMirror, children: Collection[int]) -> bool:
 
     They are not used with `laggard-timeout`, which needs to know which step is late.
     """
-    if not afr.servers or afr.laggard_timeout:
+    if not afr.servers or afr.mode.laggard_timeout:
         return False
     return all(features_of(afr.children[child]).compound for child in children)
 

@@ -255,7 +255,7 @@ class Transaction:
     def new_runner(self) -> Steps:
         """Return a new runner for phases of this transaction."""
         afr = self.afr
-        return Steps(afr.replicas.index, afr.tasks, afr.finishing, self._wait if afr.laggard_timeout else None)
+        return Steps(afr.replicas.index, afr.tasks, afr.finishing, self._wait if afr.mode.laggard_timeout else None)
 
     def _wait(self, answers: Answers[Any], phase: Phase) -> Awaitable[list[Outcome[Any]]]:
         """Wait for the replies of a phase, and fence the stragglers."""
@@ -544,6 +544,10 @@ class Transaction:
                 return False
             if self.kind is Kind.DATA:
                 yield from self._drop_shorter(unsettled)
+        if self.lacks_current_quorum(participants.live):
+            too_few = ReplicasDiffer(f"{self.afr.name}: too few copies of {self.gfids[0].text} are current")
+            self.error = too_few if self.settled else InDoubt()
+            return False
         if participants.stale_inode:
             yield from self._prepare_stale_copies()
         if not self._may_proceed():
@@ -551,6 +555,14 @@ class Transaction:
         if self.kind is Kind.ENTRY:
             participants.stale_entries = frozenset(participants.live - participants.good)
         return True
+
+    def lacks_current_quorum(self, children: Collection[int]) -> bool:
+        """Rule M6: in a guarded mirror, a stale copy takes a change to a file but does not count towards its quorum."""
+        participants = self.participants
+        if not participants.stale_on_disk or self.kind is Kind.ENTRY or not self.afr.mode.is_guarded:
+            return False
+        current = participants.current_on_disk.intersection(children)
+        return not self.afr.replicas.quorum.met(current | participants.live_arbiters)
 
     def _register_dirty(self) -> None:
         """Register this transaction's dirty flags on directories, just before the pre-op is sent."""

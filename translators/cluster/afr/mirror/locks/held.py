@@ -116,7 +116,7 @@ async def held(
             asked.append(child)
             # A healer tries without blocking first: a distant replica would not grant even a free lock before the
             # request is withdrawn.
-            tries_first = wait and afr.laggard_timeout and afr.fencing.fencing_suspended
+            tries_first = wait and afr.mode.laggard_timeout and afr.fencing.fencing_suspended
             attempts = (False, True) if tries_first else (wait,)
             for waits in attempts:
                 answers, node = Answers(), (afr.children[child],)

@@ -28,7 +28,7 @@ def follows_majority(afr: ReplicaSet) -> bool:
 
     Without rule 27 it would gain little, because the new holder's first change would wait for the same silent client.
     """
-    return afr.strict_writes and bool(afr.laggard_timeout)
+    return afr.mode.is_strict and bool(afr.mode.laggard_timeout)
 
 
 @define(eq=False)

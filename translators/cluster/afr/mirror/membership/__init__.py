@@ -5,7 +5,7 @@ It drives the state machine in `mirror.members`.
     naming         which stored mirror a spec means, whatever it calls it
     histories      other mirrors that were started on the same bricks
     admission      the rules that decide which disks belong, as pure functions
-    mode           agreement between the spec and the stored mode, `strict-writes` or default
+    markers        agreement between the mirror's mode and the one that its bricks store
     monitor        probes each child's superblock and applies that decision
     generations    generation numbers, which detect rolled-back replicas
     resync         the resync marker and the suspect flag

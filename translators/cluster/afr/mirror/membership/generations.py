@@ -247,7 +247,7 @@ class Generations:
     @property
     def _is_removing(self) -> bool:
         roots = (self._members[child].superblock for child in self._members.online)
-        return self._afr.strict_writes and any(map(is_leaving_any, filter(None, roots)))
+        return self._afr.mode.is_strict and any(map(is_leaving_any, filter(None, roots)))
 
     def _root_to_change(self, child: int, locks: HeldLocks | None) -> Root:
         """Return a root for one write of a number. Raise EBUSY if that needs `locks`."""

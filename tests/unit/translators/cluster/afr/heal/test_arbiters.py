@@ -10,8 +10,9 @@ import pytest
 
 from tests.support.cluster.bench import Bench, FaultyLink, ReplyGate, afr_of, mirror
 from tests.support.cluster.identity_bench import mirror_of_stores
+from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, Graph, Loc, NewAttributes, fail, link
-from volgraph.translators import Afr, Memory
+from volgraph.translators import Memory
 from volgraph.translators.cluster.afr.mirror.options import ReplicaCounts
 from volgraph.translators.cluster.afr.mirror.policy import Policy
 from volgraph.translators.cluster.afr.mirror.quorum import Quorum
@@ -348,7 +349,7 @@ async def test_arbiter_is_promoted_when_data_replica_is_forgotten() -> None:
     async with open_mirror(stores, "*:2", off=(0,)) as bench:
         await afr_of(bench).take_out("b0")
     links = [FaultyLink(f"b{number}", (Memory(f"m{number}", store=stores[number]),)) for number in (1, 2)]
-    top = Afr("mirror", links, replicate="*:2", self_heal_daemon=False)
+    top = blame_mirror("mirror", links, replicate="*:2", self_heal_daemon=False)
     async with Graph(top) as graph:
         bench = Bench(graph, top, links, [connection.child for connection in links])
         assert await bench.read("x.txt") == b"hello"

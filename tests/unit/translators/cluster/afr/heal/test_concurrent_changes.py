@@ -8,9 +8,10 @@ import pytest
 
 import volgraph
 from tests.support.cluster.served_tree import empty_tree
+from tests.support.rules import blame_mirror
 from volgraph.graph import Gfid, Iatt, Stat
 from volgraph.testing import OK, REQUEST_LOST, FaultInjector, run, simulated
-from volgraph.translators import Afr, Memory
+from volgraph.translators import Memory
 from volgraph.translators.cluster.afr.default.rules import vote_on_name
 from volgraph.translators.cluster.afr.mirror.changelog import NONE, Changelog
 from volgraph.translators.cluster.afr.mirror.quorum import Copy
@@ -20,7 +21,7 @@ from volgraph.translators.cluster.afr.mirror.quorum import Copy
 def test_heal_succeeds_after_replica_disconnects_right_after_reconnecting(at):
     async def main():
         a, b = (FaultInjector(name, [Memory(f"{name}-disk")]) for name in "ab")
-        async with volgraph.open(Afr("mirror", [a, b], self_heal_daemon=False)) as vol:
+        async with volgraph.open(blame_mirror("mirror", [a, b], self_heal_daemon=False)) as vol:
             await vol.write_bytes("/old", b"old")
             await anyio.sleep(60)
             b.go_down()
@@ -49,7 +50,7 @@ def test_heal_succeeds_after_replica_disconnects_right_after_reconnecting(at):
 @pytest.mark.parametrize("seed", range(4))
 def test_replica_count_heal_tolerates_concurrent_rmdir(seed, steps):
     async def main():
-        mirror = Afr("mirror", [Memory(name) for name in "abc"], replicate="*:2", self_heal_daemon=False)
+        mirror = blame_mirror("mirror", [Memory(name) for name in "abc"], replicate="*:2", self_heal_daemon=False)
         async with volgraph.open(mirror, seams=simulated(seed)) as vol:
             for number in range(4):
                 await vol.mkdir(f"/directory-{number}")
@@ -84,7 +85,9 @@ def test_replica_slower_than_laggard_timeout_is_healed(background):
     async def main():
         async with empty_tree() as tree:
             far = await tree.serve(Memory("far"))
-            await tree.open(Afr("m", [Memory("near"), far], laggard_timeout=0.005, self_heal_daemon=background))
+            await tree.open(
+                blame_mirror("m", [Memory("near"), far], laggard_timeout=0.005, self_heal_daemon=background)
+            )
             tree.network.set_latency("client", "far", 0.03)
             await tree.vol.mkdir("/d")
             for number in range(20):
@@ -104,7 +107,7 @@ def test_replica_slower_than_laggard_timeout_is_healed(background):
 def test_heal_progress_excludes_pending_objects():
     async def main():
         a, b, c = (FaultInjector(name, [Memory(f"{name}-disk")]) for name in "abc")
-        mirror, done = Afr("m", [a, b, c], self_heal_daemon=False), []
+        mirror, done = blame_mirror("m", [a, b, c], self_heal_daemon=False), []
         async with volgraph.open(mirror) as vol:
             c.go_down()
             await vol.write_bytes("/f", b"text")

@@ -10,9 +10,10 @@ import pytest
 
 import volgraph
 from tests.support.cluster.bench import Bench, afr_of, heal_and_check, mirror
+from tests.support.rules import blame_mirror
 from volgraph import VolumeSync
 from volgraph.graph import Call, Written, fail, host
-from volgraph.translators import Afr, Posix
+from volgraph.translators import Posix
 from volgraph.translators.cluster.afr.mirror.heal.history import ScrubCursor
 
 pytestmark = pytest.mark.anyio
@@ -98,7 +99,7 @@ async def test_short_write_on_sink_is_reported_as_enospc(monkeypatch: pytest.Mon
 
 def mirror_of(directories: list[Path]) -> AbstractContextManager[VolumeSync]:
     return volgraph.open_sync(
-        Afr(
+        blame_mirror(
             "mirror",
             [Posix(directory.name, directory=str(directory)) for directory in directories],
             self_heal_daemon=False,

@@ -9,8 +9,8 @@ import pytest
 
 from tests.support.cluster.bench import NO_BACKGROUND, Bench, FaultyLink, afr_of
 from tests.support.cluster.power_loss import SuspectBrick, lose_power, sync_on_brick
+from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Loc, Translator
-from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.storage.memory import Memory
 from volgraph.translators.storage.posix import Posix
 
@@ -25,7 +25,7 @@ async def synced_mirror(strict: bool = False) -> AsyncIterator[Bench]:
     """Yield a mirror with an empty file f, a file g and a non-empty directory d, synced on all replicas."""
     bricks = [Memory(f"m{number}") for number in range(3)]
     links = [FaultyLink(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
-    async with Graph(Afr("mirror", links, strict_reads=strict, **NO_BACKGROUND)) as graph:
+    async with Graph(blame_mirror("mirror", links, strict_reads=strict, **NO_BACKGROUND)) as graph:
         bench = Bench(graph, graph.top, links, bricks)
         directory = await bench.mkdir("d")
         for name, data in (("f", b""), ("g", b"other"), ("d/inside", b"text")):
@@ -152,7 +152,7 @@ async def test_entry_only_on_suspect_replica_is_readable_and_healed() -> None:
     """The suspect replica blames the other one, which was offline when the file was created."""
     bricks = [Memory(f"m{number}") for number in range(2)]
     links = [FaultyLink(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
-    async with Graph(Afr("mirror", links, quorum_type="none", **NO_BACKGROUND)) as graph:
+    async with Graph(blame_mirror("mirror", links, quorum_type="none", **NO_BACKGROUND)) as graph:
         bench = Bench(graph, graph.top, links, bricks)
         with bench.offline(0):
             await bench.write("f", b"text")
@@ -176,7 +176,7 @@ async def with_a_deleted_file(root: Path) -> AsyncIterator[tuple[Bench, Path]]:
         SuspectBrick(f"w{number}", (brick,), suspect=number == LOSER) for number, brick in enumerate(bricks)
     ]
     links = [FaultyLink(f"b{number}", (power,)) for number, power in enumerate(powers)]
-    async with Graph(Afr("mirror", links, **NO_BACKGROUND)) as graph:
+    async with Graph(blame_mirror("mirror", links, **NO_BACKGROUND)) as graph:
         await graph.heard_from_all(5)
         bench = Bench(graph, graph.top, links, [])
         await bench.write("f", b"text")

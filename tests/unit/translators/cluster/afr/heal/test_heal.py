@@ -9,11 +9,12 @@ import volgraph
 from tests.proofs.mutants.clients import MirrorClient, mirror_clients
 from tests.support.cases import nightly_except
 from tests.support.cluster.bench import Bench, afr_of, heal_and_check, mirror
+from tests.support.rules import blame_mirror
 from tests.support.status import messages
 from volgraph.graph import Loc, NewAttributes, fail
 from volgraph.testing.runtime.loop import BACKENDS, run
 from volgraph.testing.sweeps.injection import REPLY_LOST, Fate, FaultInjector, Phase, Where, failing
-from volgraph.translators import Afr, Memory
+from volgraph.translators import Memory
 from volgraph.translators.cluster.afr.mirror.heal.service import PAUSE_SECONDS, PAUSE_SECONDS_MAX
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -199,7 +200,7 @@ def test_reconnect_triggers_immediate_heal_despite_backoff(backend: str) -> None
 def test_background_heal_repairs_missed_write_without_reconnect(backend: str, fault: Fate) -> None:
     async def main() -> None:
         children = [FaultInjector(name, [Memory(f"{name}-disk")]) for name in "abc"]
-        async with volgraph.open(Afr("mirror", children)) as volume:
+        async with volgraph.open(blame_mirror("mirror", children)) as volume:
             await volume.write_bytes("f", b"old")
             await anyio.sleep(60)
             children[1].fates = {Where(Phase.OP): fault}

@@ -12,6 +12,7 @@ import pytest
 import volgraph
 from tests.support.cluster.bench import Bench, FaultyLink, ReplyGate, afr_of, heal_and_check, kill_heal_at, mirror
 from tests.support.cluster.power_loss import lose_power, sync_on_brick
+from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, Call, Loc, NewAttributes, fail
 from volgraph.graph.xdata import CONTENTS_KEY
 from volgraph.translators.cluster.afr import Afr
@@ -101,7 +102,9 @@ async def test_heal_preserves_blame_of_replica_omitted_from_spec(tmp_path: Path)
         (tmp_path / name).mkdir()
 
     def mirror_over(names: str) -> Afr:
-        return Afr("mirror", [Posix(name, directory=str(tmp_path / name)) for name in names], self_heal_daemon=False)
+        return blame_mirror(
+            "mirror", [Posix(name, directory=str(tmp_path / name)) for name in names], self_heal_daemon=False
+        )
 
     async with volgraph.open(mirror_over("abc")) as vol:
         await vol.write_bytes("/before", b"")
@@ -123,7 +126,9 @@ async def test_all_kinds_of_small_files_heal_identically_on_posix(tmp_path: Path
         (tmp_path / name).mkdir()
 
     def mirror_over(names: str) -> Afr:
-        return Afr("mirror", [Posix(name, directory=str(tmp_path / name)) for name in names], self_heal_daemon=False)
+        return blame_mirror(
+            "mirror", [Posix(name, directory=str(tmp_path / name)) for name in names], self_heal_daemon=False
+        )
 
     async with volgraph.open(mirror_over("ab")) as vol:
         await vol.mkdir("/shared")

@@ -5,8 +5,9 @@ from contextlib import asynccontextmanager
 import pytest
 
 from tests.support.cluster.bench import NO_BACKGROUND, Bench, FaultyLink
+from tests.support.rules import blame_mirror
 from volgraph.graph import Call, Fd, Graph, Loc
-from volgraph.translators import Afr, Memory
+from volgraph.translators import Memory
 from volgraph.translators.cluster.afr.default.heal import inode, runner
 from volgraph.translators.cluster.afr.default.heal.batch import can_batch_heal
 from volgraph.translators.cluster.afr.default.heal.run import Run
@@ -23,8 +24,8 @@ async def nested(stale, old=b"old"):
     """Yield a bench on which the child `stale` has missed new contents, or without `old` the files themselves."""
     bricks = [Memory(f"m{number}") for number in range(3)]
     links = [FaultyLink(f"b{number}", [brick]) for number, brick in enumerate(bricks)]
-    links.append(FaultyLink("link", [Afr("pair", links[:2], quorum_type="none", **NO_BACKGROUND)]))
-    top = Afr("top", [links[PAIR], links[THIRD]], quorum_type="none", **NO_BACKGROUND)
+    links.append(FaultyLink("link", [blame_mirror("pair", links[:2], quorum_type="none", **NO_BACKGROUND)]))
+    top = blame_mirror("top", [links[PAIR], links[THIRD]], quorum_type="none", **NO_BACKGROUND)
     async with Graph(top) as graph:
         await graph.heard_from_all(30)
         bench = Bench(graph, top, links, bricks)

@@ -9,6 +9,7 @@ import pytest
 from tests.support.cluster.bench import NO_BACKGROUND, Bench, FaultyLink, afr_of
 from tests.support.cluster.identity_bench import mirror_of_stores, rejected
 from tests.support.cluster.power_loss import lose_power, sync_on_brick
+from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Loc
 from volgraph.graph.xdata import SUSPECT_KEY
 from volgraph.translators.cluster.afr import Afr
@@ -182,8 +183,8 @@ async def test_inner_mirror_that_lost_write_is_healed_by_outer_mirror() -> None:
     """Its two bricks are equal and have clean changelogs, so only the outer afr can detect the loss."""
     bricks = [Memory(f"m{number}") for number in range(4)]
     links = [FaultyLink(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
-    pairs = [Afr(name, two, **NO_BACKGROUND) for name, two in (("left", links[:2]), ("right", links[2:]))]
-    async with Graph(Afr("top", pairs, **NO_BACKGROUND)) as graph:
+    pairs = [blame_mirror(name, two, **NO_BACKGROUND) for name, two in (("left", links[:2]), ("right", links[2:]))]
+    async with Graph(blame_mirror("top", pairs, **NO_BACKGROUND)) as graph:
         assert await graph.up(5)
         bench = Bench(graph, graph.top, links, bricks)
         await bench.write("f", b"text")
@@ -212,9 +213,9 @@ async def unify_below_a_mirror() -> AsyncIterator[tuple[Bench, Afr, Afr]]:
     """Yield top = afr(pool, b4), where pool = unify(pair, b2; namespace b3) and pair = afr(b0, b1)."""
     bricks = [Memory(f"m{number}") for number in range(5)]
     links = [FaultyLink(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
-    pair = Afr("pair", links[:2], self_heal_daemon=False)
+    pair = blame_mirror("pair", links[:2], self_heal_daemon=False)
     pool = Unify("pool", [pair, links[2]], namespace=links[3], scheduler="rr")
-    top = Afr("top", [pool, links[4]], self_heal_daemon=False)
+    top = blame_mirror("top", [pool, links[4]], self_heal_daemon=False)
     async with Graph(top) as graph:
         pool._scheduler.turn = 0
         await graph.heard_from_all(5)

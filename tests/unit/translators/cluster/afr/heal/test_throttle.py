@@ -5,10 +5,11 @@ from collections.abc import Awaitable, Callable
 import anyio
 
 import volgraph
+from tests.support.rules import blame_mirror
 from volgraph import Volume
 from volgraph.graph.healing import HealProgress
 from volgraph.testing import FaultInjector, run
-from volgraph.translators import Afr, Memory
+from volgraph.translators import Memory
 
 MIB = 1 << 20
 
@@ -16,7 +17,7 @@ MIB = 1 << 20
 async def with_stale_replica(sizes: list[int], check: Callable[[Volume], Awaitable[None]]) -> None:
     """Run `check` on a mirror in which one replica has missed files of these sizes."""
     a, b = (FaultInjector(name, [Memory(f"{name}-disk")]) for name in "ab")
-    async with volgraph.open(Afr("m", [a, b], self_heal_daemon=False)) as vol:
+    async with volgraph.open(blame_mirror("m", [a, b], self_heal_daemon=False)) as vol:
         await vol.write_bytes("/other", b"text")
         b.go_down()
         for number, size in enumerate(sizes):

@@ -10,8 +10,8 @@ import pytest
 
 from tests.support.cluster.bench import FaultyLink, afr_of
 from tests.support.cluster.identity_bench import accept_and_heal, identity, mirror_of_stores, populated_stores, rejected
+from tests.support.rules import blame_mirror
 from volgraph.graph import Graph, fail
-from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr.mirror.members import Reject
 from volgraph.translators.cluster.afr.mirror.membership import monitor
 from volgraph.translators.storage.memory import Memory, MemoryStore
@@ -129,7 +129,7 @@ async def test_accept_refuses_child_backed_by_another_replicas_disk() -> None:
     """A mistyped port can cause this. A clone is a different disk, and can be accepted."""
     stores = await populated_stores(3)
     one, three = Memory("m0", store=stores[0]), Memory("m2", store=stores[2])
-    afr = Afr(
+    afr = blame_mirror(
         "mirror",
         [FaultyLink("b0", (one,)), FaultyLink("b1", (one,)), FaultyLink("b2", (three,))],
         self_heal_daemon=False,

@@ -20,6 +20,7 @@ from tests.support.cluster.identity_bench import (
     populated_stores,
     rejected,
 )
+from tests.support.rules import blame_mirror
 from volgraph.graph import (
     ROOT_GFID,
     ROOT_LOC,
@@ -101,7 +102,7 @@ async def test_next_client_completes_interrupted_first_use(written: int) -> None
 
     bricks = [Memory(f"m{number}", store=store) for number, store in enumerate(stores)]
     links = [FaultyLink(f"b{number}", (brick,), refuse=fail_from_step) for number, brick in enumerate(bricks)]
-    async with Graph(Afr("mirror", links)) as graph:
+    async with Graph(blame_mirror("mirror", links)) as graph:
         assert (graph.top.state is State.UP) == (written == 3), "two of three know each other by then"
     assert sum(identity(store) is not None for store in stores) == min(written, 3)
 
@@ -118,7 +119,7 @@ async def test_concurrent_first_use_assigns_one_set_of_ids(child: int, fop: str)
     stores = blank_stores(2)
     links = [FaultyLink(f"b{number}", (Memory(f"m{number}", store=store),)) for number, store in enumerate(stores)]
     gate = ReplyGate(links[child], fop)
-    first = Afr("mirror", links, self_heal_daemon=False)
+    first = blame_mirror("mirror", links, self_heal_daemon=False)
     async with Graph(first) as graph, mirror_of_stores(stores) as second:
         assert gate.busy
         assert not first.settled
@@ -248,7 +249,7 @@ async def test_identity_checks_are_disabled_if_child_refuses_id_xattr(
     stores = blank_stores(2)
     links = [FaultyLink(f"b{number}", (Memory(f"m{number}", store=store),)) for number, store in enumerate(stores)]
     links[child].refuse = lambda name, args: fail(code) if name == "setxattr" else None
-    top = Afr("mirror", links)
+    top = blame_mirror("mirror", links)
     with caplog.at_level(logging.WARNING, "volgraph.afr"):
         async with Graph(top):
             assert top.replicas.up == {0, 1}
@@ -266,7 +267,7 @@ async def test_identity_checks_are_disabled_if_child_silently_drops_id(child: in
         return Translator.relay(node, fop, *args, **kwargs)
 
     node.relay = dropping  # type: ignore[method-assign]
-    top = Afr("mirror", links)
+    top = blame_mirror("mirror", links)
     async with Graph(top):
         assert top.replicas.up == {0, 1}
         assert not top.monitor.checking
@@ -313,7 +314,7 @@ async def test_failed_root_lookup_is_retried_until_replica_is_admitted(monkeypat
     stores = await populated_stores(2)
     links = [FaultyLink(f"b{number}", (Memory(f"m{number}", store=store),)) for number, store in enumerate(stores)]
     links[1].refuse = lambda name, args: fail(errno.EIO) if name == "lookup" else None
-    top = Afr("mirror", links)
+    top = blame_mirror("mirror", links)
     async with Graph(top) as graph:
         assert top.replicas.up == {0}
         assert rejected(top) == {"b1": Reject.UNREADABLE}
@@ -342,12 +343,12 @@ async def test_offline_replica_is_not_quarantined_after_other_clients_write() ->
 
 
 def pair(name: str, stores: list[MemoryStore]) -> Afr:
-    return Afr(name, [Memory(f"{name}{number}", store=store) for number, store in enumerate(stores)])
+    return blame_mirror(name, [Memory(f"{name}{number}", store=store) for number, store in enumerate(stores)])
 
 
 async def test_nested_mirrors_store_separate_ids_per_level() -> None:
     stores = blank_stores(4)
-    top = Afr("top", [pair("left", stores[:2]), pair("right", stores[2:])])
+    top = blame_mirror("top", [pair("left", stores[:2]), pair("right", stores[2:])])
     async with Graph(top) as graph:
         assert await graph.up(5)
         keys = [sorted(key for key in store.inodes[ROOT_GFID].xattrs if key.endswith("-id")) for store in stores]
@@ -365,7 +366,7 @@ async def test_spec_may_reorder_replicas_but_not_swap_their_names() -> None:
     listed = [(name, store) for name, store in zip("abc", stores, strict=True)]
 
     def mirrored(*copies: tuple[str, MemoryStore]) -> Afr:
-        return Afr("mirror", [Memory(name, store=store) for name, store in copies], self_heal_daemon=False)
+        return blame_mirror("mirror", [Memory(name, store=store) for name, store in copies], self_heal_daemon=False)
 
     for copies, up in (
         (listed[:2], {0, 1}),
@@ -387,15 +388,15 @@ async def test_spec_may_reorder_replicas_but_not_swap_their_names() -> None:
 
 async def test_nested_mirrors_detect_wrong_disks_at_the_right_level() -> None:
     stores = blank_stores(4)
-    async with Graph(Afr("top", [pair("left", stores[:2]), pair("right", stores[2:])])) as graph:
+    async with Graph(blame_mirror("top", [pair("left", stores[:2]), pair("right", stores[2:])])) as graph:
         assert await graph.up(5)
-    top = Afr("top", [pair("left", stores[2:]), pair("right", stores[:2])])
+    top = blame_mirror("top", [pair("left", stores[2:]), pair("right", stores[:2])])
     async with Graph(top) as graph:
         await graph.heard_from_all(5)
         assert top.state is State.DOWN
         assert rejected(top) == {"left": Reject.MISPLACED, "right": Reject.MISPLACED}
     left = pair("left", [stores[0], MemoryStore()])
-    top = Afr("top", [left, pair("right", stores[2:])])
+    top = blame_mirror("top", [left, pair("right", stores[2:])])
     async with Graph(top) as graph:
         await graph.heard_from_all(5)
         assert top.replicas.up == {0, 1}
@@ -413,7 +414,7 @@ async def test_mirror_of_unifies_rejects_swapped_children() -> None:
         return Unify(name, bricks[:2], namespace=bricks[2], scheduler="rr")
 
     def top(left: list[MemoryStore], right: list[MemoryStore]) -> Afr:
-        return Afr("mirror", [pool("left", left), pool("right", right)])
+        return blame_mirror("mirror", [pool("left", left), pool("right", right)])
 
     for left, right, state in (
         (stores[:3], stores[3:], State.UP),
@@ -428,7 +429,7 @@ async def test_mirror_of_unifies_rejects_swapped_children() -> None:
 
 
 async def test_applications_cannot_read_or_set_replica_ids() -> None:
-    async with volgraph.open(Afr("mirror", [Memory("a"), Memory("b")])) as volume:
+    async with volgraph.open(blame_mirror("mirror", [Memory("a"), Memory("b")])) as volume:
         assert await volume.listxattr("/") == []
         with pytest.raises(PermissionError):
             await volume.setxattr("/", KEY, b"x")
@@ -473,7 +474,7 @@ async def test_disks_of_different_mirrors_are_rejected_until_joined() -> None:
     stores = [(await populated_stores(2))[0], (await populated_stores(2))[1]]
     bricks = [Memory(f"m{number}", store=store) for number, store in enumerate(stores)]
     links = [FaultyLink(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
-    top = Afr("mirror", links, self_heal_daemon=False)
+    top = blame_mirror("mirror", links, self_heal_daemon=False)
     async with Graph(top) as graph:
         await graph.heard_from_all(5)
         assert top.state is State.DOWN

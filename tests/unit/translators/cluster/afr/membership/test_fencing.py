@@ -19,6 +19,7 @@ from tests.support.cluster.stragglers import (
     heal_within_timeout,
     hold_replies,
 )
+from tests.support.rules import blame_mirror
 from tests.support.status import messages
 from volgraph.graph import (
     ROOT_GFID,
@@ -30,7 +31,6 @@ from volgraph.graph import (
 )
 from volgraph.graph.status.probe import status_of
 from volgraph.testing.runtime.loop import BACKENDS, run
-from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr.mirror.fencing import enough
 from volgraph.translators.cluster.afr.mirror.quorum import quorum_of
 from volgraph.translators.storage.memory import Memory
@@ -155,8 +155,10 @@ async def test_fenced_inner_mirror_releases_locks_after_losing_quorum(returned: 
     """One of its children is disconnected. The other one hangs, and still holds its locks."""
     bricks = [Memory(f"m{number}") for number in range(3)]
     links = [FaultyLink(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
-    low = Afr("low", links[:2], self_heal_daemon=False, quorum_type="fixed", quorum_count=2)
-    top = Afr("top", [links[2], low], self_heal_daemon=False, quorum_type="none", laggard_timeout=SHORT_TIMEOUT)
+    low = blame_mirror("low", links[:2], self_heal_daemon=False, quorum_type="fixed", quorum_count=2)
+    top = blame_mirror(
+        "top", [links[2], low], self_heal_daemon=False, quorum_type="none", laggard_timeout=SHORT_TIMEOUT
+    )
     async with Graph(top) as graph:
         bench = Bench(graph, top, links, bricks)
         with anyio.fail_after(LONG_TIMEOUT):

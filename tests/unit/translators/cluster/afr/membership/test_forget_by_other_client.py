@@ -13,8 +13,8 @@ import pytest
 from tests.support.cluster.bench import Bench, FaultyLink, afr_of
 from tests.support.cluster.identity_bench import blank_stores, rejected
 from tests.support.cluster.lock_clients import in_virtual_time
+from tests.support.rules import blame_mirror
 from volgraph.graph import Graph, State
-from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.storage.memory import Memory, MemoryStore
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -29,7 +29,7 @@ async def open_client(
     """Open another client, whose spec names only these replicas."""
     bricks = [Memory(f"m{copy}", store=stores[copy]) for copy in copies]
     links = [FaultyLink(f"b{copy}", (brick,)) for copy, brick in zip(copies, bricks, strict=True)]
-    top = Afr("mirror", links, self_heal_daemon=heals)
+    top = blame_mirror("mirror", links, self_heal_daemon=heals)
     async with Graph(top) as graph:
         yield Bench(graph, top, links, bricks)
 

@@ -18,6 +18,7 @@ from tests.support.cluster.identity_bench import (
     rejected,
 )
 from tests.support.cluster.lock_clients import in_virtual_time
+from tests.support.rules import blame_mirror
 from volgraph.admin import admin_of
 from volgraph.daemon.schedule import start_heal_triggers
 from volgraph.graph import (
@@ -447,7 +448,7 @@ async def test_running_client_detects_restored_remote_replica() -> None:
 
     def top() -> Afr:
         client = Client("far", remote_host="server", remote_port=24007, remote_subvolume="far", reconnect_interval=0.01)
-        return Afr("mirror", [Memory("near", store=near), client], self_heal_daemon=False)
+        return blame_mirror("mirror", [Memory("near", store=near), client], self_heal_daemon=False)
 
     async with served(far):
         await write_file(top(), Seams(network=network.at("client")))
@@ -605,7 +606,7 @@ async def test_stale_probe_reply_quarantines_no_replica(late: int) -> None:
     links = [FaultyLink(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
     early, other = ReplyGate(links[late], "lookup"), links[1 - late]
     other.reachable = False
-    top = Afr("mirror", links, self_heal_daemon=False, quorum_type="fixed", quorum_count=2)
+    top = blame_mirror("mirror", links, self_heal_daemon=False, quorum_type="fixed", quorum_count=2)
     async with Graph(top):
         assert early.busy
         await write_and_exit(stores, b"precious")
@@ -669,8 +670,11 @@ async def test_metadata_heal_and_applications_cannot_change_generations() -> Non
 
 def tree(stores: Sequence[MemoryStore]) -> Afr:
     bricks = [Memory(f"m{number}", store=store) for number, store in enumerate(stores)]
-    pairs = [Afr("left", bricks[:2], self_heal_daemon=False), Afr("right", bricks[2:], self_heal_daemon=False)]
-    return Afr("top", pairs, self_heal_daemon=False)
+    pairs = [
+        blame_mirror("left", bricks[:2], self_heal_daemon=False),
+        blame_mirror("right", bricks[2:], self_heal_daemon=False),
+    ]
+    return blame_mirror("top", pairs, self_heal_daemon=False)
 
 
 async def write_file(top: Translator, seams: Seams | None = None) -> None:
@@ -700,7 +704,7 @@ async def test_restored_unify_is_quarantined_by_parent_mirror() -> None:
         pools = [
             Unify(name, [bricks[at]], namespace=bricks[at + 1], scheduler="rr") for name, at in (("l", 0), ("r", 2))
         ]
-        return Afr("mirror", pools, self_heal_daemon=False)
+        return blame_mirror("mirror", pools, self_heal_daemon=False)
 
     stores = blank_stores(4)
     await write_file(top(stores))

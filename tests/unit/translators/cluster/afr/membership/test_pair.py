@@ -5,7 +5,8 @@ from itertools import product
 import attrs
 import pytest
 
-from volgraph.translators import Afr, Client, Memory
+from tests.support.rules import blame_mirror
+from volgraph.translators import Client, Memory
 from volgraph.translators.cluster.afr.mirror.membership.pair import Standing, are_paired, next_grants
 from volgraph.translators.cluster.afr.mirror.superblock import Grant, GrantKind, Identity, ResyncMarker, Superblock
 
@@ -55,4 +56,4 @@ def test_grant_of_unknown_format_is_void(head):
 def test_option_applies_only_to_two_servers_without_a_quorum(hosts, options, applies):
     children = [Client(host[0], remote_host=host, remote_subvolume="x") if host else Memory("m") for host in hosts]
 
-    assert Afr("top", children, wait_for_peer=True, **options).is_served_pair is applies
+    assert blame_mirror("top", children, wait_for_peer=True, **options).is_served_pair is applies

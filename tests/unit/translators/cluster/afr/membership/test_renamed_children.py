@@ -4,8 +4,9 @@ import pytest
 
 from tests.support.cluster.bench import Bench, FaultyLink, afr_of
 from tests.support.cluster.identity_bench import mirror_of_stores, populated_stores
+from tests.support.rules import blame_mirror
 from volgraph.graph import Graph
-from volgraph.translators import Afr, Memory
+from volgraph.translators import Memory
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
@@ -18,7 +19,7 @@ async def test_stale_replica_is_not_read_after_rename_in_spec() -> None:
         FaultyLink(name, (Memory(f"m{number}", store=stores[number]),))
         for number, name in enumerate(("b0", "b1", "usb-disk"))
     ]
-    top = Afr("mirror", links, self_heal_daemon=False, read_subvolume="usb-disk")
+    top = blame_mirror("mirror", links, self_heal_daemon=False, read_subvolume="usb-disk")
     async with Graph(top) as graph:
         bench = Bench(graph, top, links, [])
         assert await bench.read("d/f") == b"newer!!!"

@@ -10,6 +10,7 @@ import pytest
 
 from tests.support.cluster.bench import NO_BACKGROUND, Bench, FaultyLink, afr_of
 from tests.support.cluster.power_loss import SuspectBrick
+from tests.support.rules import blame_mirror
 from volgraph.graph import (
     ROOT_LOC,
     Call,
@@ -40,7 +41,7 @@ async def mirror_with_suspects(
 ) -> AsyncIterator[tuple[Bench, list[SuspectBrick]]]:
     options = NO_BACKGROUND | options
     made = [brick(f"b{number}", store, number in suspect) for number, store in enumerate(stores)]
-    top = Afr("mirror", [link for link, _, _ in made], **options)
+    top = blame_mirror("mirror", [link for link, _, _ in made], **options)
     async with Graph(top) as graph:
         bench = Bench(graph, top, [link for link, _, _ in made], [memory for _, _, memory in made])
         yield bench, [power for _, power, _ in made]
@@ -256,9 +257,9 @@ async def tree(
 ) -> AsyncIterator[tuple[Graph, list[FaultyLink], list[SuspectBrick], list[Afr]]]:
     made = [brick(f"b{number}", MemoryStore(), number in suspect) for number in range(4)]
     links = [link for link, _, _ in made]
-    left = Afr("left", links[:2], self_heal_daemon=False, **options)
-    right = Afr("right", links[2:], self_heal_daemon=False, **options)
-    top = Afr("top", [left, right], self_heal_daemon=False)
+    left = blame_mirror("left", links[:2], self_heal_daemon=False, **options)
+    right = blame_mirror("right", links[2:], self_heal_daemon=False, **options)
+    top = blame_mirror("top", [left, right], self_heal_daemon=False)
     async with Graph(top) as graph:
         assert await graph.up(5)
         await graph.heard_from_all(5)
@@ -285,8 +286,8 @@ async def test_inner_mirror_is_suspect_if_suspect_alone_meets_quorum(
 async def test_inner_mirror_is_suspect_while_too_few_trusted_replicas_online() -> None:
     made = [brick(f"b{number}", MemoryStore(), number == 0) for number in range(4)]
     links = [link for link, _, _ in made]
-    three = Afr("three", links[:3], self_heal_daemon=False)
-    top = Afr("top", [three, links[3]], self_heal_daemon=False)
+    three = blame_mirror("three", links[:3], self_heal_daemon=False)
+    top = blame_mirror("top", [three, links[3]], self_heal_daemon=False)
     async with Graph(top) as graph:
         await graph.heard_from_all(5)
         assert top.suspects.children == set()

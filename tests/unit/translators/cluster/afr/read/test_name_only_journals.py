@@ -7,9 +7,10 @@ import pytest
 
 import volgraph
 from tests.support.cluster.bench import FaultyLink
+from tests.support.rules import blame_mirror
 from volgraph.graph import ReadyReply, Xattrs
 from volgraph.graph.xdata import MISSED_KEY
-from volgraph.translators import Afr, Memory
+from volgraph.translators import Memory
 from volgraph.translators.common.missed_changes import ALL_REPLICAS, UNKNOWN, MissedChange, pack, unpack
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -30,7 +31,7 @@ class NamesOnly(FaultyLink):
 async def test_three_replicas_heal_from_journals_with_names_only(anyio_backend: str) -> None:
     """Two good replicas list the same names. If that made all three count as outdated, nothing would be healed."""
     a, b, c = (NamesOnly(name, [Memory(f"{name}-brick")]) for name in "abc")
-    async with volgraph.open(Afr("mirror", [a, b, c], self_heal_daemon=False)) as volume:
+    async with volgraph.open(blame_mirror("mirror", [a, b, c], self_heal_daemon=False)) as volume:
         for name in ("moved", "removed", "kept"):
             await volume.write_bytes(f"/{name}", name.encode())
         for name in ("/folder", "/other", "/into"):
@@ -49,7 +50,7 @@ async def test_three_replicas_heal_from_journals_with_names_only(anyio_backend: 
         assert (report.pending, report.split_brain, report.failed) == ([], [], [])
         a.go_down()
         c.go_down()
-    async with volgraph.open(Afr("alone", [Memory("brick", store=b.child.store)])) as volume:
+    async with volgraph.open(blame_mirror("alone", [Memory("brick", store=b.child.store)])) as volume:
         assert sorted(await volume.listdir("/")) == ["directory", "into", "kept", "new", "renamed", "there"]
         assert (await volume.listdir("/renamed"), await volume.listdir("/into/other")) == (["in folder"], ["in other"])
         assert await volume.read_bytes("/there") == b"moved"

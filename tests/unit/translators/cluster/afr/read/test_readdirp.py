@@ -4,8 +4,9 @@ import pytest
 
 import volgraph
 from tests.support.cluster.bench import FaultyLink
+from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Entry, Fd, Translator
-from volgraph.translators import Afr, Memory
+from volgraph.translators import Memory
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
@@ -29,11 +30,11 @@ def reopened(*bricks: Memory) -> list[FaultyLink]:
 @pytest.mark.parametrize("size", [1 << 20, 2000])
 async def test_readdirp_returns_attributes_without_per_entry_lookups(anyio_backend: str, size: int) -> None:
     a, b = Memory("a"), Memory("b")
-    async with volgraph.open(Afr("mirror", [a, b])) as volume:
+    async with volgraph.open(blame_mirror("mirror", [a, b])) as volume:
         for number in range(50):
             await volume.write_bytes(f"/{number}", b"x" * number)
     one, two = reopened(a, b)
-    async with volgraph.open(Afr("mirror", [one, two], self_heal_daemon=False)) as volume:
+    async with volgraph.open(blame_mirror("mirror", [one, two], self_heal_daemon=False)) as volume:
         for link in (one, two):
             link.received.clear()
         found = await listed(volume.graph.top, size)
@@ -47,16 +48,16 @@ async def test_readdirp_returns_attributes_without_per_entry_lookups(anyio_backe
 
 async def test_readdirp_omits_attributes_where_replicas_differ(anyio_backend: str) -> None:
     a, b = Memory("a"), Memory("b")
-    async with volgraph.open(Afr("mirror", [a, b], self_heal_daemon=False)) as volume:
+    async with volgraph.open(blame_mirror("mirror", [a, b], self_heal_daemon=False)) as volume:
         for name in ("good", "missed", "edited"):
             await volume.write_bytes(f"/{name}", b"text")
-    async with volgraph.open(Afr("mirror", (links := reopened(a, b)), self_heal_daemon=False)) as volume:
+    async with volgraph.open(blame_mirror("mirror", (links := reopened(a, b)), self_heal_daemon=False)) as volume:
         links[1].go_down()
         await volume.write_bytes("/missed", b"TEXT")
         await volume.write_bytes("/new", b"text")
     async with volgraph.open(Memory("b", store=b.store)) as volume:
         await volume.write_bytes("/edited", b"longer text")
-    async with volgraph.open(Afr("mirror", reopened(a, b), self_heal_daemon=False)) as volume:
+    async with volgraph.open(blame_mirror("mirror", reopened(a, b), self_heal_daemon=False)) as volume:
         found = await listed(volume.graph.top)
         assert {each.name for each in found} == {b"good", b"missed", b"edited", b"new"}
         assert {each.name for each in found if each.iatt is not None} == {b"good"}
@@ -64,7 +65,7 @@ async def test_readdirp_omits_attributes_where_replicas_differ(anyio_backend: st
 
 async def test_readdirp_detects_out_of_band_edit_of_cached_file(anyio_backend: str) -> None:
     a, b = Memory("a"), Memory("b")
-    async with volgraph.open(Afr("mirror", [a, b], self_heal_daemon=False)) as volume:
+    async with volgraph.open(blame_mirror("mirror", [a, b], self_heal_daemon=False)) as volume:
         for name in ("good", "edited"):
             await volume.write_bytes(f"/{name}", b"text")
         top = volume.graph.top
@@ -79,7 +80,7 @@ async def test_readdirp_never_returns_attributes_from_stale_replica(anyio_backen
     sizes = []
     for stale in (0, 1):
         links = [FaultyLink(name, [Memory(f"{name}-brick")]) for name in "ab"]
-        async with volgraph.open(Afr("mirror", links, self_heal_daemon=False)) as volume:
+        async with volgraph.open(blame_mirror("mirror", links, self_heal_daemon=False)) as volume:
             await volume.write_bytes("/f", b"text")
             links[stale].go_down()
             await volume.write_bytes("/f", b"longer text")
@@ -94,11 +95,11 @@ async def test_readdirp_on_glusterfs_volume_queries_one_replica_unless_blamed(an
     """A GlusterFS cluster records every missed change, so the replicas need not be compared."""
     for stale in (0, 1):
         a, b = Memory("a"), Memory("b")
-        async with volgraph.open(Afr("mirror", [a, b])) as volume:
+        async with volgraph.open(blame_mirror("mirror", [a, b])) as volume:
             for number in range(50):
                 await volume.write_bytes(f"/{number}", b"x" * number)
         links = reopened(a, b)
-        gluster_mirror = Afr("mirror", links, known_children=False, self_heal_daemon=False)
+        gluster_mirror = blame_mirror("mirror", links, known_children=False, self_heal_daemon=False)
         async with volgraph.open(gluster_mirror) as volume:
             found = await listed(volume.graph.top, 2000)
             assert {int(each.name): each.iatt and each.iatt.size for each in found} == {n: n for n in range(50)}
@@ -114,7 +115,7 @@ async def test_readdirp_on_glusterfs_volume_queries_one_replica_unless_blamed(an
 async def test_readdirp_is_never_sent_to_arbiter(anyio_backend: str) -> None:
     """An arbiter has no sizes, so every file would need a lookup."""
     links = [FaultyLink(name, [Memory(f"{name}-brick")]) for name in "abc"]
-    async with volgraph.open(Afr("mirror", links, arbiter_count=1, known_children=False)) as volume:
+    async with volgraph.open(blame_mirror("mirror", links, arbiter_count=1, known_children=False)) as volume:
         for number in range(10):
             await volume.mkdir(f"/{number}")
             await volume.write_bytes(f"/{number}/f", b"text")

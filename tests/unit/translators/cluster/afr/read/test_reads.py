@@ -11,8 +11,8 @@ import anyio
 import pytest
 
 from tests.support.cluster.bench import Bench, FaultyLink, MultiClientRoot, ReplyGate, afr_of, clients, mirror
+from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Loc, Translator, fail
-from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.storage.posix import Posix
 
 pytestmark = pytest.mark.anyio
@@ -172,7 +172,7 @@ def delay_replies(link: FaultyLink) -> None:
 async def two_clients_of_directories(directories: Sequence[Path]) -> AsyncIterator[list[Bench]]:
     bricks = [Posix(directory.name, directory=str(directory)) for directory in directories]
     links = [[FaultyLink(f"b{number}", (brick,)) for number, brick in enumerate(bricks)] for _ in range(2)]
-    afrs = [Afr("mirror", each, self_heal_daemon=False) for each in links]
+    afrs = [blame_mirror("mirror", each, self_heal_daemon=False) for each in links]
     async with Graph(MultiClientRoot("clients", afrs)) as graph:
         await graph.heard_from_all(5)
         yield [

@@ -7,6 +7,7 @@ import pytest
 
 import volgraph
 from tests.support.cluster.served_tree import empty_tree
+from tests.support.rules import blame_mirror
 from tests.support.simulation import removal_scenarios as scenarios
 from tests.support.simulation.removal_scenarios import (
     DIRECTORY_FOPS,
@@ -56,7 +57,9 @@ def test_second_client_that_saw_no_outage_gets_estale(fop):
         async with empty_tree() as tree:
             for name in "n0", "n1":
                 await tree.serve(Memory(name))
-            first, second = (Afr("n", [tree.client("n0"), tree.client("n1")], self_heal_daemon=False) for _ in "12")
+            first, second = (
+                blame_mirror("n", [tree.client("n0"), tree.client("n1")], self_heal_daemon=False) for _ in "12"
+            )
             await tree.open(second, "other")
             await tree.open(first)
             await (tree.vol.mkdir("/x") if fop == "mkdir" else tree.vol.write_bytes("/x", b"one"))
@@ -119,7 +122,7 @@ async def test_posix_brick_refuses_parked_objects_on_request(tmp_path, io_mode):
 @pytest.mark.anyio
 async def test_tombstone_survives_restart_and_is_deleted_after_heal(tmp_path):
     def mirror():
-        return Afr("m", [Posix(name, directory=str(tmp_path / name)) for name in "ab"], self_heal_daemon=False)
+        return blame_mirror("m", [Posix(name, directory=str(tmp_path / name)) for name in "ab"], self_heal_daemon=False)
 
     def journal():
         return [path for path in (tmp_path / "a/.glusterfs/indices").rglob("*") if path.is_symlink()]

@@ -7,6 +7,7 @@ import attrs
 import pytest
 
 from tests.support.cluster.bench import Bench, FaultyLink, afr_of
+from tests.support.rules import blame_mirror
 from volgraph.graph import Graph, Seams, Translator
 from volgraph.testing.runtime.network import SimNetwork
 from volgraph.translators.cluster.afr import Afr
@@ -39,7 +40,7 @@ def unify_child(name: str, disk: type[Memory]) -> Translator:
 
 def mirror_child(name: str, disk: type[Memory]) -> Translator:
     """Return a mirror whose first replica, which serves the reads, is `disk`."""
-    return Afr(name, [disk(f"{name}-1"), Memory(f"{name}-2")], self_heal_daemon=False, known_children=False)
+    return blame_mirror(name, [disk(f"{name}-1"), Memory(f"{name}-2")], self_heal_daemon=False, known_children=False)
 
 
 type ChildFactory = Callable[[str, type[Memory]], Translator]
@@ -58,7 +59,7 @@ async def mirrored(make_child: ChildFactory, served: bool, skewed: int) -> Async
                 f"c{number}", remote_host=f"host{number}", remote_port=24007, remote_subvolume=child.name
             )
         links = [FaultyLink(f"b{number}", (child,)) for number, child in enumerate(children)]
-        top = Afr("top", links, self_heal_daemon=False, quorum_type="none")
+        top = blame_mirror("top", links, self_heal_daemon=False, quorum_type="none")
         async with Graph(top, Seams(network=network.at("client"))) as graph:
             await graph.heard_from_all(5)
             yield Bench(graph, top, links, [])

@@ -6,11 +6,12 @@ import anyio
 import pytest
 
 from tests.support.cluster.served_tree import empty_tree
+from tests.support.rules import blame_mirror
 from volgraph import Translator, fail
 from volgraph.graph import host
 from volgraph.graph.xdata import CONTENT_KEY
 from volgraph.testing import run
-from volgraph.translators import Afr, Memory
+from volgraph.translators import Memory
 
 
 class Corrupting(Translator):
@@ -39,7 +40,7 @@ def test_corrupt_replica_is_rewritten_from_good_one(served, code, damaged_header
         async with empty_tree() as tree:
             leg = Corrupting("leg", [brick := Memory("b")])
             child = await tree.serve(leg) if served else leg
-            await tree.open(Afr("m", [Memory("a"), child], read_subvolume=child.name, self_heal_daemon=False))
+            await tree.open(blame_mirror("m", [Memory("a"), child], read_subvolume=child.name, self_heal_daemon=False))
             await tree.vol.write_bytes("/f", b"text" * 1000)
             await anyio.sleep(10)
             leg.code, leg.damaged_header = code, damaged_header

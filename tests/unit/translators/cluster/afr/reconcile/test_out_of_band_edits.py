@@ -8,6 +8,7 @@ import anyio
 import pytest
 
 import volgraph
+from tests.support.rules import blame_mirror
 from volgraph import HealReport, Volume
 from volgraph.graph import Call, Fd, Loc, NewAttributes, Translator
 from volgraph.graph.xdata import BASELINE_KEY, OUT_OF_BAND
@@ -51,7 +52,7 @@ def run_scenario(
 ) -> None:
     async def main() -> None:
         bricks = [Memory(name, store=MemoryStore(journal=True)) for name in "abc"[:copies]]
-        stack = top(bricks) if top else Afr("mirror", bricks, self_heal_daemon=False)
+        stack = top(bricks) if top else blame_mirror("mirror", bricks, self_heal_daemon=False)
         async with volgraph.open(stack, seams=simulated(0)) as vol:
             await vol.write_bytes("/x", b"old")
             await anyio.sleep(60)
@@ -211,8 +212,8 @@ def test_edit_is_split_brain_after_power_loss_reverts_baseline() -> None:
 
 def test_edit_is_split_brain_if_peer_is_nested_mirror() -> None:
     def top(bricks: Sequence[Translator]) -> Afr:
-        below = Afr("below", bricks[:2], self_heal_daemon=False)
-        return Afr("mirror", [below, bricks[2]], self_heal_daemon=False)
+        below = blame_mirror("below", bricks[:2], self_heal_daemon=False)
+        return blame_mirror("mirror", [below, bricks[2]], self_heal_daemon=False)
 
     async def scenario(disks: Disks) -> None:
         await disks.edit(2, b"edited")
@@ -225,7 +226,7 @@ def test_edit_is_split_brain_if_peer_is_nested_mirror() -> None:
 def test_edit_on_unify_replica_is_propagated() -> None:
     def top(bricks: Sequence[Translator]) -> Afr:
         spread = Unify("spread", [bricks[1]], namespace=Memory("names"))
-        return Afr("mirror", [bricks[0], spread], self_heal_daemon=False)
+        return blame_mirror("mirror", [bricks[0], spread], self_heal_daemon=False)
 
     async def scenario(disks: Disks) -> None:
         await disks.edit(1, b"edited")

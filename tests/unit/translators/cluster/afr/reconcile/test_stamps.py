@@ -9,12 +9,13 @@ import pytest
 import volgraph
 from tests.support.cluster.bench import FaultyLink
 from tests.support.cluster.served_tree import empty_tree, put
+from tests.support.rules import blame_mirror
 from tests.support.simulation import tiered_scenarios as scenarios
 from tests.support.simulation.tiered_scenarios import contents, edit_out_of_band, overwrite, remove, replace
 from volgraph.graph import Gfid, Iatt, Stat, Translator
 from volgraph.graph.xdata import CHANGED, CONTENT_KEY, UNCHANGED
 from volgraph.testing import run, simulated
-from volgraph.translators import Afr, Memory
+from volgraph.translators import Memory
 from volgraph.translators.cluster.afr.default.rules import stamp_rules_out_edit
 from volgraph.translators.common.missed_changes import NOTHING, UNKNOWN, PreImage, empty
 
@@ -113,7 +114,9 @@ class Header(Translator):
 def test_replica_with_different_stored_sizes_resurrects_nothing(change):
     async def main():
         plain = FaultyLink("plain", [Memory("a")])
-        async with volgraph.open(Afr("m", [plain, Header("header", [Memory("b")])]), seams=simulated(1)) as vol:
+        async with volgraph.open(
+            blame_mirror("m", [plain, Header("header", [Memory("b")])]), seams=simulated(1)
+        ) as vol:
             await put(vol, "/log", "w", b"old text")
             plain.go_down()
             wanted = await change(vol)
@@ -127,7 +130,9 @@ def test_replica_with_different_stored_sizes_resurrects_nothing(change):
 def test_edit_propagates_to_replica_with_different_stored_sizes():
     async def main():
         plain = Memory("a")
-        async with volgraph.open(Afr("m", [plain, Header("header", [Memory("b")])]), seams=simulated(1)) as vol:
+        async with volgraph.open(
+            blame_mirror("m", [plain, Header("header", [Memory("b")])]), seams=simulated(1)
+        ) as vol:
             await put(vol, "/log", "w", b"x" * len(b"edited on the brick"))
             await anyio.sleep(10)
             await vol.heal(verify=True)

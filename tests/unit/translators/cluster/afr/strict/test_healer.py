@@ -8,12 +8,13 @@ import pytest
 
 from tests.support.cluster.shared_mirror import shared_mirror
 from tests.support.cluster.strict_healing import change, new_stores, populate, strict_volume
+from tests.support.rules import blame_mirror
 from tests.support.storage.parking import STRICT
 from volgraph.graph import ROOT_GFID, Loc
 from volgraph.graph.admin import Membership, SelfHealing, find
 from volgraph.graph.healing import HealRequest
 from volgraph.graph.helpers import entries_of
-from volgraph.translators import Afr, Memory
+from volgraph.translators import Memory
 from volgraph.translators.cluster.afr.default.heal.context import HealContext
 from volgraph.translators.cluster.afr.strict import healer, sweep
 from volgraph.translators.cluster.afr.strict.recovery import Recovery
@@ -194,7 +195,7 @@ async def test_outer_mirror_never_applies_its_rules_to_a_strict_one(fault, monke
         return inspect(self, *args, **options)
 
     monkeypatch.setattr(HealContext, "inspect", spy)
-    async with strict_volume(above=lambda afr: Afr("outer", [afr, Memory("d")], self_heal_daemon=False)) as s:
+    async with strict_volume(above=lambda afr: blame_mirror("outer", [afr, Memory("d")], self_heal_daemon=False)) as s:
         await populate(s.vol)
         for name in "abc" if fault == "outages" else [""]:
             await s.cut(name)

@@ -17,9 +17,9 @@ import pytest
 
 from tests.support.cluster import bench as benches
 from tests.support.cluster.bench import Bench, FaultyLink, ReplyGate, afr_of, awaiting, lock_count
+from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, Graph, Loc, NewAttributes, ParentDown, fail
 from volgraph.graph.runtime import tasks
-from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr.default.txn import change as change_module
 from volgraph.translators.cluster.afr.default.txn import dir_write as names_module
 from volgraph.translators.cluster.afr.default.txn.transaction import Transaction
@@ -41,8 +41,8 @@ async def mirror_of_a_mirror() -> AsyncIterator[Bench]:
     bricks = [Memory(f"m{number}") for number in range(3)]
     links = [FaultyLink(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
     options: dict[str, Any] = {"self_heal_daemon": False, "known_children": False, "post_op_delay": FOREVER}
-    pair = Afr("pair", links[:2], quorum_type="none", **options)
-    top = Afr("top", [links[2], pair], quorum_type="none", **options)
+    pair = blame_mirror("pair", links[:2], quorum_type="none", **options)
+    top = blame_mirror("top", [links[2], pair], quorum_type="none", **options)
     async with Graph(top) as graph:
         yield Bench(graph, top, links, bricks)
 

@@ -7,10 +7,11 @@ import os
 import pytest
 
 import volgraph
+from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc, host
 from volgraph.graph.xdata import CONTENTS_KEY
 from volgraph.testing import OK, REQUEST_LOST, FaultInjector, failing
-from volgraph.translators import Afr, Memory, Posix
+from volgraph.translators import Memory, Posix
 
 pytestmark = pytest.mark.anyio
 
@@ -25,7 +26,7 @@ def info_level(caplog):
 def faulty_mirror(fates, **options):
     """Return a mirror whose replica b gives each fop named in `fates` that fate."""
     b = FaultInjector("b", [Memory("brick")], decide=lambda moment: fates.get(moment.fop, OK))
-    return Afr("mirror", [Memory("a"), b], self_heal_daemon=False, **options)
+    return blame_mirror("mirror", [Memory("a"), b], self_heal_daemon=False, **options)
 
 
 async def test_rolled_back_creation_is_logged(caplog):
@@ -60,7 +61,7 @@ async def test_exclusion_of_shorter_copy_is_logged(caplog):
 async def test_adoption_is_logged_only_for_replaced_file(caplog, tmp_path):
     for name in "ab":
         (tmp_path / name).mkdir()
-    afr = Afr("mirror", [Posix(name, directory=tmp_path / name) for name in "ab"], self_heal_daemon=False)
+    afr = blame_mirror("mirror", [Posix(name, directory=tmp_path / name) for name in "ab"], self_heal_daemon=False)
     async with volgraph.open(afr) as vol:
         await vol.write_bytes("/f", b"old")
         (tmp_path / "b/f").unlink()

@@ -10,9 +10,10 @@ import attrs
 import pytest
 
 import volgraph
+from tests.support.rules import blame_mirror
 from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import ROOT_GFID, Call, Loc, ReplyFuture, XattropKind, fail
-from volgraph.translators import Afr, Posix
+from volgraph.translators import Posix
 from volgraph.translators.cluster.afr.default.heal.context import HealContext
 from volgraph.translators.cluster.afr.default.txn import inode_write
 from volgraph.translators.cluster.afr.mirror.changelog import Kind, packed
@@ -55,7 +56,7 @@ async def mirror_with_a_file(directory, kind=FaultyPosix, **options):
     for name in "ab":
         (directory / name).mkdir(parents=True)
     bricks = [kind(name, directory=str(directory / name), **options) for name in "ab"]
-    async with volgraph.open(Afr("mirror", bricks, self_heal_daemon=False, post_op_delay=60)) as vol:
+    async with volgraph.open(blame_mirror("mirror", bricks, self_heal_daemon=False, post_op_delay=60)) as vol:
         await vol.write_bytes("/f", b"old")
         yield vol, bricks
 

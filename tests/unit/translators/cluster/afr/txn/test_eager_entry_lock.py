@@ -14,8 +14,8 @@ import pytest
 
 from tests.support.cluster import bench as benches
 from tests.support.cluster.bench import Bench, FaultyLink, ReplyGate, afr_of, awaiting, lock_count
+from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, Fd, Gfid, Graph, Loc, fail
-from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.storage.memory import Memory
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -39,8 +39,8 @@ async def pair_beside_a_brick() -> AsyncIterator[Bench]:
     bricks = [Memory(f"m{number}") for number in range(3)]
     links = [FaultyLink(f"b{number}", (brick,)) for number, brick in enumerate(bricks)]
     options: dict[str, Any] = {"self_heal_daemon": False, "known_children": False, "post_op_delay": FOREVER}
-    pair = Afr("pair", links[:2], quorum_type="fixed", quorum_count=2, **options)
-    top = Afr("top", [links[2], pair], quorum_type="none", **options)
+    pair = blame_mirror("pair", links[:2], quorum_type="fixed", quorum_count=2, **options)
+    top = blame_mirror("top", [links[2], pair], quorum_type="none", **options)
     async with Graph(top) as graph:
         yield Bench(graph, top, links, bricks)
 
@@ -84,7 +84,7 @@ class RemoteSwitch(FaultyLink):
 async def test_eager_entry_lock_on_remote_bricks_is_opt_in(option: str, kept: bool) -> None:
     bricks = [Memory("m0"), Memory("m1")]
     links = [FaultyLink("b0", (bricks[0],)), RemoteSwitch("b1", (bricks[1],))]
-    top = Afr("top", links, eager_entry_lock=option, post_op_delay=FOREVER, quorum_type="none")
+    top = blame_mirror("top", links, eager_entry_lock=option, post_op_delay=FOREVER, quorum_type="none")
     async with Graph(top) as graph:
         bench = Bench(graph, top, links, bricks)
         await bench.mkdir("a")

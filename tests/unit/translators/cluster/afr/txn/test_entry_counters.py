@@ -9,8 +9,9 @@ import pytest
 
 import volgraph
 from tests.support.cluster.bench import FaultyLink
+from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, XattropKind, fail
-from volgraph.translators import Afr, Memory
+from volgraph.translators import Memory
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
@@ -38,7 +39,7 @@ class Mirror:
 @pytest.fixture
 async def mirror(anyio_backend: str) -> AsyncIterator[Mirror]:
     a, b = (FaultyLink(name, [Memory(f"{name}-brick")]) for name in "ab")
-    async with volgraph.open(Afr("mirror", [a, b], self_heal_daemon=False)) as volume:
+    async with volgraph.open(blame_mirror("mirror", [a, b], self_heal_daemon=False)) as volume:
         yield Mirror(volume, a, b)
 
 
@@ -87,7 +88,7 @@ async def test_heal_clears_every_counter_combination_on_directory(mirror: Mirror
 async def test_explicit_heal_waits_for_background_heal() -> None:
     """Concurrent healers would meet each other's locks, and the second would report everything as pending."""
     a, b = (FaultyLink(name, [Memory(f"{name}-brick")]) for name in "ab")
-    async with volgraph.open(Afr("mirror", [a, b])) as volume:
+    async with volgraph.open(blame_mirror("mirror", [a, b])) as volume:
         b.go_down()
         for number in range(30):
             await volume.write_bytes(f"/{number}", b"x" * 1000)

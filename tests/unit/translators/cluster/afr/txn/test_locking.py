@@ -9,6 +9,7 @@ import pytest
 
 from tests.support.clock import virtual_asyncio
 from tests.support.cluster.bench import Bench, ReplyGate, afr_of, awaiting, lock_count, mirror
+from tests.support.rules import blame_mirror
 from volgraph.graph import (
     ROOT_GFID,
     Call,
@@ -22,7 +23,6 @@ from volgraph.graph import (
     LockType,
     ReadyReply,
 )
-from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.storage.locks import LockTable
 from volgraph.translators.storage.memory import Memory
 
@@ -270,9 +270,9 @@ async def test_heal_cancelled_while_waiting_leaks_no_lock(how: str, anyio_backen
 
 
 async def test_nested_mirrors_with_same_name_refuse_to_start() -> None:
-    inner = Afr("mirror", [Memory("a"), Memory("b")])
+    inner = blame_mirror("mirror", [Memory("a"), Memory("b")])
     with pytest.raises(OSError, match="same name"):
-        async with Graph(Afr("mirror", [inner, Memory("c")])):
+        async with Graph(blame_mirror("mirror", [inner, Memory("c")])):
             pass
 
 

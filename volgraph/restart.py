@@ -1,9 +1,10 @@
-"""Simulate a process restart: build a stopped stack again, over the same storage."""
+"""Build a stack again over the same storage, as a restart of its process would. A translator opens only once."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from volgraph.graph import Translator, children_first
+from volgraph.graph import Translator
+from volgraph.graph.graph import written_children, written_nodes
 from volgraph.translators.storage.memory import Memory
 
 
@@ -20,12 +21,12 @@ def rebuilt(top: Translator, suffix: str = "", replaced: Mapping[Translator, Tra
         if isinstance(value, Translator):
             return new[value] if value in new else rebuilt(value, suffix)  # an off-site target is not below its node
         if isinstance(value, Iterator):  # a generator of children, which is exhausted
-            value = node.children
+            value = written_children(node)
         if isinstance(value, list | tuple) and any(isinstance(each, Translator) for each in value):
             return [argument(node, each) for each in value]
         return value
 
-    for node in children_first(top):
+    for node in written_nodes(top):
         if node in new:
             continue
         args, kwargs = vars(node)["_made_with"]

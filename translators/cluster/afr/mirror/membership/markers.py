@@ -11,14 +11,14 @@ from volgraph.translators.storage.changelog import AFR_PREFIX
 from volgraph.translators.storage.strict_mode import BrickKind, Mode, ModeMarker, kind_of
 
 from ..members import MODE_CONFLICTS, Reject, Rejection
+from ..mode import CONVERT, Choice, MirrorMode, Reason
 from ..replica_set import ReplicaSet
 from ..superblock import MemberOrder
 
 PAGE_BYTES = 4096
-CONVERT = ("volgraph", "convert", SPEC)
 
 FACTS = {
-    Reject.STRICT: "its brick uses strict-writes, and the spec does not",
+    Reject.STRICT: "its brick follows the strict protocol, which the spec rules out",
     Reject.UNCONVERTED: "its brick has not been converted to strict-writes",
     Reject.CONVERTING: "its conversion to or from strict-writes is unfinished",
     Reject.RENAMED: "its brick belongs to a mirror with strict-writes that is named {error}",
@@ -30,16 +30,19 @@ FACTS = {
 
 def conflict_of(afr: ReplicaSet, child: int, marker: ModeMarker | None, member_list: Sequence[str]) -> Rejection | None:
     """Return why the spec must neither use nor overwrite a child, or None. A missing marker is left to admission."""
-    if afr.strict_writes and kind_of(afr.children[child]) is BrickKind.OTHER:
+    if afr.mode.is_strict and kind_of(afr.children[child]) is BrickKind.OTHER:
         return Rejection(Reject.NOT_A_BRICK)
     if marker is None:
         return None
     pending = afr.replicas.keys.pending[: len(afr.children)]
-    if conflict := conflict_with(marker, afr.stored_name, pending, member_list):
+    is_converted_above = marker.mirror in afr.names_above  # a tree is being made one mirror
+    if not is_converted_above and (conflict := conflict_with(marker, afr.stored_name, pending, member_list)):
         return conflict
     if marker.mode is Mode.CONVERTING:
         return Rejection(Reject.CONVERTING)
-    return None if afr.strict_writes else Rejection(Reject.STRICT)
+    if is_converted_above:
+        return Rejection(Reject.STRICT)
+    return None if afr.mode.is_strict else Rejection(Reject.STRICT)
 
 
 def conflict_with(marker: ModeMarker, name: str, pending: Sequence[str], members: Sequence[str]) -> Rejection | None:
@@ -53,7 +56,9 @@ def conflict_with(marker: ModeMarker, name: str, pending: Sequence[str], members
     return Rejection(Reject.RESIZED, error=" and ".join(omitted)) if omitted else None
 
 
-def remedies_for(rejection: Rejection, name: str, others_serve: bool) -> Sequence[Remedy]:
+def remedies_for(
+    rejection: Rejection, name: str, others_serve: bool, mode: MirrorMode | None = None
+) -> Sequence[Remedy]:
     """Return the next steps for one of the `FACTS`. If other replicas serve, the disk is wrong rather than the spec."""
     match rejection.reason:
         case Reject.CONVERTING:
@@ -77,9 +82,18 @@ def remedies_for(rejection: Rejection, name: str, others_serve: bool) -> Sequenc
         case Reject.RENAMED:
             return [Remedy(f"name the mirror {rejection.error} in {SPEC}")]
         case Reject.STRICT:
-            keep = Remedy(f"add `option strict-writes on` to the mirror in {SPEC}")
-            return [keep, Remedy("only to return to the default rules, stop all clients; then", CONVERT)]
-    return [Remedy("stop all clients; then", CONVERT), Remedy(f"or remove option strict-writes from {SPEC}")]
+            return [_keep_strict(mode), Remedy("only to change to the blame rules, stop all clients; then", CONVERT)]
+    convert = Remedy("stop all clients; then", CONVERT)
+    is_chosen = mode is not None and mode.choice is Choice.CHOSEN
+    return [convert, Remedy(f"or remove option strict-writes from {SPEC}")] if is_chosen else [convert]
+
+
+def _keep_strict(mode: MirrorMode | None) -> Remedy:
+    if mode is None or mode.obstacle is None:
+        return Remedy(f"remove `option strict-writes off` from {SPEC}")
+    if mode.obstacle.reason is Reason.OPTION:
+        return Remedy(f"remove option {mode.obstacle.subject} from {SPEC}")
+    return Remedy(f"list the bricks in {SPEC} as they were; `option strict-writes on` reports what is in the way")
 
 
 def require_matching_mode(afr: ReplicaSet, leaving: int | None = None) -> None:
@@ -90,12 +104,14 @@ def require_matching_mode(afr: ReplicaSet, leaving: int | None = None) -> None:
     for child in sorted(members.rejected_as(*reasons) - {leaving}):
         name, rejection = members[child].name, members[child].rejection
         assert rejection is not None
-        raise mode_refusal(rejection, name, bool(members.admitted))
+        raise mode_refusal(rejection, name, bool(members.admitted), afr.mode)
 
 
-def mode_refusal(rejection: Rejection, name: str, others_serve: bool = False) -> OSError:
+def mode_refusal(
+    rejection: Rejection, name: str, others_serve: bool = False, mode: MirrorMode | None = None
+) -> OSError:
     fact = FACTS[rejection.reason].format(error=rejection.error)
-    return refusal(errno.EINVAL, f"{name}: {fact}", *remedies_for(rejection, name, others_serve))
+    return refusal(errno.EINVAL, f"{name}: {fact}", *remedies_for(rejection, name, others_serve, mode))
 
 
 def is_empty(node: Translator, call: Call) -> Generator[Awaitable[Any], Any, bool]:

@@ -1,0 +1,281 @@
+"""The mode of a mirror: whether it follows the strict protocol or the blame rules, and what follows from that.
+
+A mirror without `strict-writes` uses the strongest rules that its spec and its bricks allow. The options stay as they
+were written, so a derived value is never saved in a spec or compared between processes. All other modules read
+`MirrorMode` instead. The numbered rules are those of `docs/design/modes.md`. This module does no I/O.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from enum import Enum, auto
+from typing import TYPE_CHECKING
+
+from attrs import frozen
+
+from volgraph.graph import State, Translator, Xdata, children_first
+from volgraph.graph.graph import sites_of, written_children
+from volgraph.graph.linking.placement import Outline, Outlined
+from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy
+from volgraph.graph.translator import implementation_of
+from volgraph.translators.storage.changelog import COUNT_KEY
+from volgraph.translators.storage.strict_mode import BrickKind, ModeMarker, ModeUser, kind_of, obstacle_in
+
+from .quorum import Quorum, quorum_of
+from .superblock import identities
+
+if TYPE_CHECKING:
+    from .options import AfrSettings
+
+STRICT_REPLICAS_MIN = 3
+LAGGARD_SECONDS = 2.0
+"""The default `laggard-timeout` of a strict mirror over servers."""
+CONVERT = ("volgraph", "convert", SPEC)
+
+
+class Choice(Enum):
+    """What the spec says about the strict protocol."""
+
+    CHOSEN = auto()
+    """`strict-writes on`. Bricks that cannot follow it are refused."""
+    REFUSED = auto()
+    """`strict-writes off`: GlusterFS's form of the blame rules."""
+    DERIVED = auto()
+    """No option. The mirror is strict unless it has an `Obstacle`."""
+
+
+class Reason(Enum):
+    """Why a mirror cannot be strict."""
+
+    TOO_FEW = auto()
+    GLUSTERD = auto()
+    """`afr-pending-xattr` is set, as in the volumes that GlusterFS manages."""
+    OPTION = auto()
+    """Another option conflicts."""
+    POOL = auto()
+    LAYER = auto()
+    """A replica has a translator that keeps state of its own, or is no brick."""
+    INNER_MIRROR = auto()
+    """A site cannot be flattened."""
+    EXPORTED_SITE = auto()
+    STORED = auto()
+    """The bricks were used under the blame rules."""
+    FILES = auto()
+    """New bricks have files, which only the blame rules merge."""
+    FOREIGN = auto()
+    """A server is GlusterFS's, or exports something other than a brick."""
+
+
+@frozen
+class Obstacle:
+    reason: Reason
+    subject: str = ""
+    """The key of the option, or the name of the node."""
+
+
+@frozen
+class MirrorMode:
+    """The rules that a mirror follows. It is replaced as a whole, and `is_strict` is final once it has been up."""
+
+    choice: Choice
+    obstacle: Obstacle | None
+    """Set only if the choice is `DERIVED`."""
+    is_strict: bool
+    is_guarded: bool
+    """Rule M6: whether the blame rules apply, and stale copies do not count towards the quorum of a change."""
+    strict_reads: bool
+    laggard_timeout: float
+    quorum: Quorum
+
+    @property
+    def may_fall_back(self) -> bool:
+        """Whether the bricks may still select the blame rules, unless the mirror has been up."""
+        return self.is_strict and self.choice is Choice.DERIVED
+
+
+def choice_of(afr: AfrSettings) -> Choice:
+    if afr.strict_writes is None:
+        return Choice.DERIVED
+    return Choice.CHOSEN if afr.strict_writes else Choice.REFUSED
+
+
+def mode_of(afr: AfrSettings, obstacle: Obstacle | None, is_stacked: bool) -> MirrorMode:
+    """Rule M2: derive the options that were left out. `is_stacked`: the mirror is a site, or a replica is a cluster."""
+    choice, count = choice_of(afr), len(afr.children)
+    obstacle = obstacle if choice is Choice.DERIVED else None
+    if choice is not Choice.REFUSED and obstacle is None:
+        over_servers = any(node.remote for node in children_first(afr))
+        timeout = LAGGARD_SECONDS if over_servers else 0.0
+        return MirrorMode(
+            choice,
+            obstacle,
+            is_strict=True,
+            is_guarded=False,
+            strict_reads=True,
+            laggard_timeout=timeout if afr.laggard_timeout is None else afr.laggard_timeout,
+            quorum=Quorum(count, _majority_of(count)),
+        )
+    may_guard = choice is Choice.DERIVED and afr.known_children and count > 1
+    # Rule M7: nothing above a site can see that its only online replica is stale. `wait-for-peer` guards a pair itself.
+    needs_overlap = may_guard and is_stacked and not afr.wait_for_peer
+    quorum = quorum_of(afr.quorum_type or ("auto" if needs_overlap else ""), afr.quorum_count, count)
+    is_guarded = may_guard and quorum.overlaps
+    return MirrorMode(
+        choice,
+        obstacle,
+        is_strict=False,
+        is_guarded=is_guarded,
+        strict_reads=is_guarded if afr.strict_reads is None else afr.strict_reads,
+        laggard_timeout=afr.laggard_timeout or 0.0,
+        quorum=quorum,
+    )
+
+
+def _majority_of(count: int) -> int:
+    return count // 2 + 1
+
+
+def is_cluster(replica: Translator) -> bool:
+    """Return whether a replica is a mirror or a pool, in this spec or behind a server that has described it."""
+    while len(replica.below) == 1 and not replica.has_other_users:
+        (replica,) = replica.below
+    if (client := implementation_of(replica, Outlined)) is not None:
+        return _has_cluster(client.served_outline)
+    return len(replica.below) > 1 and not replica.has_other_users
+
+
+def _has_cluster(outline: Outline | None) -> bool:
+    while outline is not None and len(outline.below) < 2:
+        outline = outline.below[0] if outline.below else outline.behind
+    return outline is not None
+
+
+# --- what the spec allows ---------------------------------------------------------------------------------------------
+
+
+def option_conflicts(afr: AfrSettings, replicas: int) -> Iterator[tuple[str, str]]:
+    """Yield the key of each option that a strict mirror of this many replicas cannot honour, with the reason."""
+    has_arbiters = False
+    with suppress(ValueError):  # an invalid option is reported separately
+        has_arbiters = not afr.written_copies.everywhere
+    majorities = _majority_of(replicas), _majority_of(len(written_children(afr)))
+    has_other_count = afr.quorum_type == "fixed" and afr.quorum_count not in majorities
+    for key, is_set, reason in (
+        ("quorum-type", afr.quorum_type == "none", "always uses a majority"),
+        ("quorum-count", has_other_count, "always uses a majority"),
+        ("replicate", has_arbiters, "needs the data on every replica that votes"),
+        ("arbiter-count", afr.arbiter_count, "needs the data on every replica that votes"),
+        ("optimistic-change-log", afr.optimistic_change_log, "needs a dirty flag before every change"),
+        ("favorite-child-policy", afr.favorite_child_policy, "has no split-brain to resolve"),
+        ("ensure-durability", not afr.ensure_durability, "must sync a copy before it counts as current"),
+        ("known-children", not afr.known_children, "must recognize a replaced disk"),
+        ("afr-dirty-xattr", afr.dirty_key, "has a fixed dirty key"),
+    ):
+        if is_set:
+            yield key, reason
+
+
+def obstacle_of(afr: AfrSettings, replicas: Sequence[Translator]) -> Obstacle | None:
+    """Rule M1: return the first thing in the spec that keeps a mirror of these replicas from being strict."""
+    if afr.pending_names:
+        return Obstacle(Reason.GLUSTERD)
+    if len(replicas) < STRICT_REPLICAS_MIN:
+        return Obstacle(Reason.TOO_FEW)
+    for node in filter(None, map(obstacle_in, replicas)):
+        if isinstance(node, ModeUser):
+            return Obstacle(Reason.INNER_MIRROR, node.name)
+        return Obstacle(Reason.POOL if len(node.below) > 1 else Reason.LAYER, node.name)
+    return next((Obstacle(Reason.OPTION, key) for key, _ in option_conflicts(afr, len(replicas))), None)
+
+
+def may_be_flattened(site: AfrSettings) -> bool:
+    """Rule M8: return whether an inner mirror asks for nothing that a strict mirror of all leaves lacks."""
+    is_built_in = type(site).__module__.startswith("volgraph.")  # a subclass may change any fop
+    if not is_built_in or not site.children or site.pending_names or choice_of(site) is Choice.REFUSED:
+        return False
+    return not any(option_conflicts(site, len(site.children)))
+
+
+# --- what the bricks allow --------------------------------------------------------------------------------------------
+
+
+def obstacle_on(afr: AfrSettings, roots: Mapping[int, Xdata], has_waited: bool) -> Obstacle | None:
+    """Rules M4 and M9: return why the bricks overrule the spec, given the xattrs of the roots that have replied.
+
+    One odd disk must not decide, whichever replies first. `has_waited` means that no more replies are expected soon.
+    """
+    markers = {child: ModeMarker.read(root) for child, root in roots.items()}
+    of_sites = {child for child, root in roots.items() if _belongs_to_site(afr, root, markers[child])}
+    marked = {child for child, marker in markers.items() if marker is not None} - of_sites
+    foreign = {child for child in roots.keys() - marked if _is_foreign(afr.children[child])}
+    # A new strict mirror stores its markers before its identities.
+    used = {child for child in roots.keys() - marked if identities(roots[child]) or roots[child].get(COUNT_KEY)}
+    against = foreign | used | of_sites
+    are_half = 2 * len(against) >= len(afr.children)
+    is_unopposed = bool(against) and not marked and len(roots) == len(afr.children)
+    # Rule M9: a stored tree has a quorum with fewer than half of its leaves.
+    is_tree = bool(of_sites) and not marked and has_waited
+    if not (are_half or is_unopposed or is_tree):
+        return None
+    return Obstacle(Reason.FOREIGN, afr.children[min(foreign)].name) if foreign else Obstacle(Reason.STORED)
+
+
+def _is_foreign(replica: Translator) -> bool:
+    return replica.state is State.UP and kind_of(replica) is BrickKind.OTHER
+
+
+def _belongs_to_site(afr: AfrSettings, root: Xdata, marker: ModeMarker | None) -> bool:
+    """Return whether a site has run as a mirror on this leaf, and no conversion to one mirror has marked it since."""
+    sites = {site.name for site in sites_of(afr)}
+    if not sites:
+        return False
+    if marker is None:
+        return not sites.isdisjoint(identities(root))
+    is_of_renamed_site = marker.mirror != afr.name and afr.name in identities(root)
+    return marker.mirror in sites or is_of_renamed_site
+
+
+# --- reporting weaker rules -------------------------------------------------------------------------------------------
+
+
+def is_downgrade(mode: MirrorMode) -> bool:
+    """Return whether a mirror has weaker rules than a new one would have, although its spec does not ask for them."""
+    return mode.obstacle is not None and mode.obstacle.reason not in (Reason.TOO_FEW, Reason.GLUSTERD)
+
+
+def weakness(name: str, obstacle: Obstacle | None) -> Problem:
+    """Return why a mirror is not strict, with the remedy. Without an obstacle, its spec has `strict-writes off`."""
+    because, *remedies = _explanation(obstacle)
+    fact = f"{name} follows the blame rules instead of the strict protocol, because {because}"
+    return Problem(Code.WEAKER_RULES, name, fact, (*remedies,), Impact.NOTICE)
+
+
+def _explanation(obstacle: Obstacle | None) -> tuple[str, *tuple[Remedy, ...]]:
+    def convert(first: str) -> Remedy:
+        return Remedy(f"to make it strict, {first}stop all clients; then", CONVERT)
+
+    if obstacle is None:
+        return "it has option strict-writes off", convert("remove that option, and ")
+    subject = obstacle.subject
+    match obstacle.reason:
+        case Reason.TOO_FEW:
+            return f"it has fewer than {STRICT_REPLICAS_MIN} replicas", convert("add and accept another, and ")
+        case Reason.GLUSTERD:
+            return "it has option afr-pending-xattr, as a volume of GlusterFS does", Remedy("copy it to a new volume")
+        case Reason.OPTION:
+            return f"it has option {subject}", convert("remove that option, and ")
+        case Reason.POOL:
+            return f"its replica {subject} is a pool", Remedy("in a new volume, put the pool above the mirrors")
+        case Reason.LAYER:
+            return f"{subject} is not a brick", Remedy("in a new volume, use bricks, and put other translators above")
+        case Reason.INNER_MIRROR:
+            simplify = f"leave no option on {subject} and no translator between the mirrors, and "
+            return f"{subject} runs as a mirror of its own", convert(simplify)
+        case Reason.EXPORTED_SITE:
+            return f"its site {subject} is also exported", convert("remove that export, and ")
+        case Reason.STORED:
+            return "its bricks were stored under them", convert("")
+        case Reason.FILES:
+            return "its bricks already had files", convert("")
+        case Reason.FOREIGN:
+            serve = "serve each leaf as a volgraph brick, list the leaves in this spec, and "
+            return f"the server of {subject} exports no volgraph brick", convert(serve)
