@@ -23,7 +23,7 @@ nav:
       - guide/servers.md
       - guide/failover.md
       - guide/trees.md
-      - guide/default-rules.md
+      - guide/blame-rules.md
       - guide/unify.md
       - guide/encryption.md
       - guide/glusterfs.md
@@ -148,10 +148,10 @@ nav:
       - reference/fsspec.md
       - reference/platforms.md
       - Default rules:
-          - reference/default-rules/mirrors.md
-          - reference/default-rules/repair.md
-          - reference/default-rules/reload.md
-          - reference/default-rules/trees.md
+          - reference/blame-rules/mirrors.md
+          - reference/blame-rules/repair.md
+          - reference/blame-rules/reload.md
+          - reference/blame-rules/trees.md
       - Plugins:
           - reference/plugins.md
           - reference/options.md

@@ -37,4 +37,4 @@ def test_limits_page_links_to_every_list():
 def test_limits_of_the_default_rules_are_on_their_own_pages():
     pages = [page for page, text in SECTIONS.items() if "| default |" in text]
 
-    assert pages == ["reference/default-rules/mirrors.md", "reference/default-rules/trees.md", "reference/glusterfs.md"]
+    assert pages == ["reference/blame-rules/mirrors.md", "reference/blame-rules/trees.md", "reference/glusterfs.md"]

@@ -17,7 +17,7 @@ from tests.support.paths import ROOT
 from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph.command import main
 
-PAGES = "".join((ROOT / "docs" / part / "reload.md").read_text() for part in ("guide", "reference/default-rules"))
+PAGES = "".join((ROOT / "docs" / part / "reload.md").read_text() for part in ("guide", "reference/blame-rules"))
 RECIPES = {
     "Add a replica": "abc",
     "Replace a replica": "ac",

@@ -228,7 +228,7 @@ def test_tree_of_mirrors_is_not_converted_but_moves_by_copying():
     succeeds("init", *TREE, "m.vol", *remote(*LEAVES[:5]))
     with serving(*reversed(LEAVES[:5])):
         succeeds("init", "--resume", "m.vol")
-        ((_, block),) = FENCE.findall(section("reference/default-rules/trees.md", "Move to a strict tree"))
+        ((_, block),) = FENCE.findall(section("reference/blame-rules/trees.md", "Move to a strict tree"))
         for line, _ in COMMAND.findall(block):
             run_printed(line.replace("data.vol", "m.vol"))
     assert [files_in(leaf) for leaf in LEAVES[:5]] == [FILES] * 5

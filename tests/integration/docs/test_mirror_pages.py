@@ -35,7 +35,7 @@ def test_conversion_keeps_files_and_gives_the_recommended_mirror(reader):
 
 
 def test_laptop_writes_while_its_server_is_offline(reader):
-    reader.follow(section("guide/default-rules.md", "Use disks separately"))
+    reader.follow(section("guide/blame-rules.md", "Use disks separately"))
     reader.save("note.txt", "hello\n")
     (server,) = (job for job in reader.jobs if job.args.startswith("volgraph serve"))
 

@@ -17,7 +17,7 @@ from volgraph.translators import Afr, Memory
 from volgraph.translators.cluster.afr import recommended_options
 
 TREES = "guide/trees.md"
-MIRROR_TREES = "reference/default-rules/trees.md"
+MIRROR_TREES = "reference/blame-rules/trees.md"
 LEAVES = ("east1", "east2", "west1", "west2", "north1", "north2")
 FIRST_WRITE = re.compile(r"first write: ([\d.]+) s")
 PAIR = """

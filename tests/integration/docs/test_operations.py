@@ -23,11 +23,11 @@ SECTION = re.compile(r"^##? (.*?)\n(.*?)(?=^## |\Z)", re.MULTILINE | re.DOTALL)
 VARIABLE = re.compile(r"\d{4}-\d\d-\d\d( \d\d:\d\d:\d\d)?|<?[\d.]+ ms|[\d,.]+ [KMGTP]iB")
 """Dates, latencies and disk sizes."""
 
-GUIDES = ("command-line", "default-rules", "health", "disks", "conflicts", "troubleshooting")
+GUIDES = ("command-line", "blame-rules", "health", "disks", "conflicts", "troubleshooting")
 PAGES = [
     *(f"guide/{name}" for name in GUIDES),
     *(f"reference/commands/{name}" for name in ("accept", "cp", "forget", "versions")),
-    "reference/default-rules/repair",
+    "reference/blame-rules/repair",
 ]
 BLOCKS = {
     title: FENCE.findall(text)

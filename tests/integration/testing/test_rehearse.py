@@ -46,7 +46,7 @@ def on_servers(count, *options):
 
 
 def guarantees():
-    lines = re.findall(r"^\| (\d \|.*) \|$", (ROOT / "docs/guide/default-rules.md").read_text(), re.MULTILINE)
+    lines = re.findall(r"^\| (\d \|.*) \|$", (ROOT / "docs/guide/blame-rules.md").read_text(), re.MULTILINE)
     assert len(lines) >= 6
     rows = [line.split(" | ") for line in lines]
     without_anomalies = ["no", "no", "no", "1"]  # the recommended mirror

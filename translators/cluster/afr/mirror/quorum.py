@@ -63,7 +63,7 @@ def quorum_of(kind: str, count: int, children: int) -> Quorum:
 
 
 def risks_of(quorum: Quorum) -> list[str]:
-    """Return warnings about using this quorum with remote replicas. See docs/guide/default-rules.md."""
+    """Return warnings about using this quorum with remote replicas. See docs/guide/blame-rules.md."""
     if quorum.children < 2 or quorum.overlaps:
         return []
     most = quorum.children // 2 + 1
