@@ -54,7 +54,7 @@ class LayeredMirror:
         self.stall = Stall("stall", self.bricks[2:])
         below = [*self.bricks[:2], self.stall]
         self.links = [FaultInjector(name, [node]) for name, node in zip("abc", below, strict=True)]
-        self.mirror = (Afr.recommended if strict else Afr)("mirror", self.links)
+        self.mirror = Afr("mirror", self.links, strict_writes=strict)
 
     @asynccontextmanager
     async def opened(self, layer, directory):

@@ -1,7 +1,9 @@
 """The two kinds of mirror that share the integration tests which need just some mirror.
 
-A test or fixture takes the fixture `mirror_kind`. That is `DEFAULT`, unless the test, its class or its module is marked
+A test or fixture takes the fixture `mirror_kind`. That is `PAIR`, unless the test, its class or its module is marked
 `on_recommended` or `on_both_kinds`.
+
+`PAIR` has the plain spelling. With three or more children that is strict, so such a test needs `tests.support.rules`.
 """
 
 from dataclasses import dataclass
@@ -20,7 +22,7 @@ class MirrorKind:
     """One letter for each replica."""
 
     def __str__(self):
-        return "recommended" if self.is_recommended else "default"
+        return "recommended" if self.is_recommended else "pair"
 
     @property
     def init_flags(self):
@@ -55,8 +57,8 @@ class MirrorKind:
         return bricks + volume("mirror", "cluster/afr", self.options(), *self.replicas)
 
 
-DEFAULT = MirrorKind(is_recommended=False, replicas="ab")
+PAIR = DEFAULT = MirrorKind(is_recommended=False, replicas="ab")
 RECOMMENDED = MirrorKind(is_recommended=True, replicas="abc")
 
 on_recommended = pytest.mark.parametrize("mirror_kind", [RECOMMENDED], ids=str)
-on_both_kinds = pytest.mark.parametrize("mirror_kind", [DEFAULT, RECOMMENDED], ids=str)
+on_both_kinds = pytest.mark.parametrize("mirror_kind", [PAIR, RECOMMENDED], ids=str)

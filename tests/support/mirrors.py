@@ -1,4 +1,4 @@
-"""Mirrors over directories and in memory, as graphs and as volfiles."""
+"""Mirrors over directories and in memory, as graphs and as volfiles. They follow the blame rules unless asked."""
 
 from pathlib import Path
 
@@ -18,6 +18,8 @@ def memory_mirror(replicas="ab", name="mirror", **options):
 
 def mirror_volfile(*directories, name="mirror", options=()):
     """Return the volfile of `disk_mirror`. `options` are lines of the afr, such as `"quorum-type auto"`."""
+    if not any(option.startswith("strict-writes ") for option in options):
+        options = [*options, "strict-writes off"]
     lines = []
     for each in directories:
         lines += [f"volume {Path(each).name}", "  type storage/posix", f"  option directory {each}", "end-volume"]

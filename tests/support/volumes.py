@@ -10,14 +10,15 @@ import pytest
 import volgraph
 from tests.support.cases import nightly_except
 from tests.support.mirrors import memory_mirror
+from tests.support.rules import blame_mirror
 from volgraph import Graph, Seams, Translator
 from volgraph.testing.runtime.network import SimNetwork
 from volgraph.translators import Afr, Client, Memory, Posix, Server, Unify
 
 PORT = 24007
 
-each_mirror = pytest.mark.parametrize("build", [Afr.recommended, Afr], ids=["recommended", "default"])
-"""Run a test with the constructor of the recommended mirror, and with that of the default one."""
+each_mirror = pytest.mark.parametrize("build", [Afr.recommended, blame_mirror], ids=["recommended", "blame"])
+"""Run a test with the constructor of a strict mirror, and with that of one that follows the blame rules."""
 
 
 def memory(workdir: Path) -> Translator:

@@ -84,7 +84,7 @@ async def stop_batch(stores, start, requests, victims, rng):
 
 async def check_reads(stores, counts):
     """Read from the healed replica if possible. Then heal, and compare the bricks."""
-    async with strict_volume(stores, strict_reads=True, read_subvolume="c") as s:
+    async with strict_volume(stores, read_subvolume="c") as s:
         for offline in "b", "":
             await s.cut(offline)
             for path, data in CONTENTS.items():

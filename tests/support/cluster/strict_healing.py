@@ -7,7 +7,6 @@ import anyio
 import attrs
 
 import volgraph
-from tests.support.rules import blame_mirror
 from volgraph.testing import OK, FaultInjector, failing
 from volgraph.translators import Afr, Memory
 from volgraph.translators.storage.memory import MemoryStore
@@ -59,7 +58,7 @@ async def strict_volume(stores=None, above=lambda afr: afr, **options):
     """Open a volume that heals only on request, unless `self_heal_daemon` is given."""
     bricks = {name: Memory(f"disk-{name}", store=store) for name, store in (stores or new_stores()).items()}
     links = {name: FaultInjector(name, [brick]) for name, brick in bricks.items()}
-    afr = blame_mirror(
+    afr = Afr(
         "mirror",
         [*links.values()],
         **{"strict_writes": True, "self_heal_daemon": False, "read_subvolume": "a", **options},

@@ -8,17 +8,15 @@ import attrs
 
 import volgraph
 from tests.proofs.mutants.detectors import require
-from tests.support.rules import blame_mirror
 from tests.support.simulation.silence import Cluster, servers
 from volgraph import testing
-from volgraph.translators import Client
+from volgraph.translators import Afr, Client
 from volgraph.translators.cluster.afr.strict import reconfigure
 
 
 def spec_text(names):
     client = "volume {0}\n type protocol/client\n option remote-host {0}\n option remote-subvolume {0}\nend-volume\n"
-    options = "".join(f" option {key} on\n" for key in ("strict-writes", "strict-reads"))
-    mirror = f"volume mirror\n type cluster/afr\n{options} subvolumes {' '.join(names)}\nend-volume\n"
+    mirror = f"volume mirror\n type cluster/afr\n option strict-writes on\n subvolumes {' '.join(names)}\nend-volume\n"
     return "".join(map(client.format, names)) + mirror
 
 
@@ -34,8 +32,8 @@ class Resizable:
 
     def mirror(self, names, **options):
         links = [Client(name, remote_host=name, remote_port=24007, remote_subvolume=name) for name in names]
-        options = {"strict_writes": True, "strict_reads": True, "self_heal_daemon": False, **options}
-        return blame_mirror("mirror", links, **options)
+        options = {"strict_writes": True, "self_heal_daemon": False, **options}
+        return Afr("mirror", links, **options)
 
     def opening(self, names, host="", **options):
         return volgraph.open(self.mirror(names, **options), wait=20, seams=self.seams(host))

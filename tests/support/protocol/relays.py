@@ -6,11 +6,10 @@ from unittest import mock
 import anyio
 
 import volgraph
-from tests.support.rules import blame_mirror
 from volgraph import testing
 from volgraph.graph import Call, Fd
 from volgraph.testing._common import innermost_error
-from volgraph.translators import Client, Memory, Server
+from volgraph.translators import Afr, Client, Memory, Server
 from volgraph.translators.protocol import payloads
 from volgraph.translators.protocol.wire.handshake import STRICT_WRITES_KEY
 from volgraph.translators.storage.memory import MemoryStore
@@ -107,10 +106,8 @@ class Tree:
 
     def opening(self, host, flat=False, children=None, **options):
         """Open the mirror through the relays, or with `flat` on the leaves themselves."""
-        options = {"strict_writes": True, "strict_reads": True, "laggard_timeout": TIMEOUT, **options}
-        self.mirrors[host] = blame_mirror(
-            "mirror", children or links([*self.bricks] if flat else self.sites), **options
-        )
+        options = {"strict_writes": True, "laggard_timeout": TIMEOUT, **options}
+        self.mirrors[host] = Afr("mirror", children or links([*self.bricks] if flat else self.sites), **options)
         return volgraph.open(self.mirrors[host], wait=60, seams=self.seams(host))
 
     async def client(self, host="x", **options):
