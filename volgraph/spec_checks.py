@@ -89,7 +89,7 @@ def _name_clashes(graph: Graph) -> Iterator[str]:
 
 
 def nesting_warnings(graph: Graph, others: Iterable[Graph]) -> Iterator[str]:
-    """Yield a warning for each default mirror above strict ones that the servers of other specs export.
+    """Yield a warning for each mirror under the blame rules above strict ones that other specs export.
 
     A spec does not name the host that runs it, so an export is recognized by its port and its name.
     """

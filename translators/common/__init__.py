@@ -7,7 +7,7 @@ encryption       the format of encrypted contents, and its keys
 gfid_set         a compact set of gfids
 missed_changes   the journal of changes that a replica missed
 mountpoints      diagnosis of missing directories and unmounted disks
-parking          what a mirror with strict-writes needs from a brick
+parking          what a strict mirror needs from a brick
 protocol_number  the number by which releases that must not mix refuse each other
 terms            the term of a copy, and the conditions of a read without a lock
 watches          polls for the changed ranges of a file

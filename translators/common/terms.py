@@ -1,4 +1,4 @@
-"""The term of a copy, as a brick checks and reports it for a mirror with `strict-reads`.
+"""The term of a copy, as a brick checks and reports it for a strict mirror.
 
 A brick does this in one step with the read itself, so the mirror needs neither a lock nor a second round trip.
 

@@ -8,7 +8,7 @@ because they share these modules:
     permissions     permission checks and POSIX ACLs
     changelog       xattrop arithmetic, the heal indexes and baselines
     missed_changes  the journal of changes that other replicas missed, by name
-    strict_mode     the marker of a mirror with `strict-writes`
+    strict_mode     the marker of a strict mirror
     recent          the marks of the copies that a power loss may have changed
     drift           stamps that reveal out-of-band edits
     watches         the ranges that change while a heal has released its lock

@@ -1,4 +1,4 @@
-"""The marks by which a brick of a mirror with `strict-writes` knows which copies a power loss may have changed.
+"""The marks by which a brick of a strict mirror knows which copies a power loss may have changed.
 
 These are rules 53 to 56 of the protocol. The invariant is that an unmarked copy has no unsynced change, so that a power
 loss leaves it as a restart of the process would:
@@ -45,7 +45,7 @@ def is_change(values: Mapping[str, bytes]) -> bool:
 
 
 def uses_marks(root_xattrs: Mapping[str, bytes]) -> bool:
-    """Rule 56: return whether a brick with this root uses `strict-writes`. A conversion sets no dirty flags."""
+    """Rule 56: return whether a brick with this root belongs to a strict mirror. A conversion sets no dirty flags."""
     return (marker := ModeMarker.read(root_xattrs)) is not None and marker.mode is Mode.STRICT
 
 

@@ -36,7 +36,7 @@ SLEEP_SECONDS = 3600.0
 SCRUB_RETRY_SECONDS = 60.0
 """The pause after an error, and while another process scrubs."""
 ADVICE_SECONDS = 60.0
-"""How often the bricks of a mirror with `strict-writes` are asked whether they advise a scrub."""
+"""How often the bricks of a strict mirror are asked whether they advise a scrub."""
 ADVICE_RETRY_SECONDS = 86400.0
 """The pause after a scrub that has not ended the advice, as one that could not read every file."""
 LEASE_DOMAIN = "volgraph-scrub-1"

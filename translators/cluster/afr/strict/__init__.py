@@ -1,4 +1,4 @@
-"""`strict-writes`: every acknowledged change is on a majority. `docs/design/strict-writes.md` has the protocol.
+"""The strict protocol: every acknowledged change is on a majority. `docs/design/strict-writes.md` has the rules.
 
 Modules, in reading order:
 

@@ -1,4 +1,4 @@
-"""Setting aside what was added, edited or removed out of band, before a mirror with `strict-writes` destroys it.
+"""Setting aside what was added, edited or removed out of band, before a strict mirror destroys it.
 
 Each object gets a directory of its own below `DIRECTORY`, and is no longer part of the brick. Only the operator
 removes it from there.
