@@ -13,6 +13,7 @@ from volgraph.graph.admin import Healable, Replicating
 from volgraph.graph.healing import HealCode, HealReport
 from volgraph.graph.linking.placement import placement_of
 from volgraph.graph.translator import implementation_of
+from volgraph.translators.cluster.afr import Afr
 
 AFR_INVARIANTS = (
     "quorum-in-every-phase",
@@ -27,6 +28,16 @@ AFR_INVARIANTS = (
 def is_afr(node: Translator) -> bool:
     """Return whether the node declares that it keeps afr's pending counters."""
     return implementation_of(node, Replicating) is not None
+
+
+def is_strict(node: Translator) -> bool:
+    """Return whether the node is a strict mirror. Before it has been up, that is what its spec proposes."""
+    return isinstance(node, Afr) and node.is_strict
+
+
+def reads_strictly(nodes: Iterable[Translator]) -> bool:
+    """Return whether every afr among the nodes has strict reads, as a strict or guarded one does."""
+    return all(node.mode.strict_reads for node in nodes if isinstance(node, Afr))
 
 
 def is_custom_replicator(node: Translator) -> bool:

@@ -36,7 +36,9 @@ from .progress import Attempt, Downtime, Exemption, exemption
 
 def replicas_of(tree: Tree) -> list[str]:
     """Return the bricks of a tree with one mirror. Raise `ValueError` for any other tree."""
-    clusters = [each for each in tree._without_sites().nodes() if len(each.children) > 1 or each.type == UNIFY]
+    clusters = [
+        each for each in tree._flattened()._without_sites().nodes() if len(each.children) > 1 or each.type == UNIFY
+    ]
     if len(clusters) != 1 or clusters[0].type == UNIFY or len(clusters[0].children) < 3:
         raise ValueError(f"progress=True needs one mirror of three or more bricks, not {tree}")
     return sorted(tree.bricks())

@@ -116,7 +116,7 @@ class Losses:
         for fault in sorted(self.faults, key=lambda fault: fault.when):
             if (fault.drops_cache if is_write else fault.loses_power) and called <= fault.when < synced:
                 whole.discard(fault.brick)
-                if not holds(self.tree._without_sites(), whole):
+                if not holds(self.tree._flattened()._without_sites(), whole):
                     return fault.when
         return math.inf
 
@@ -567,7 +567,9 @@ def objects_are_in_one_place(history: History) -> Iterator[str]:
 
 def _mirrors(tree: Tree) -> Iterator[Tree]:
     """Yield the afr nodes whose children are all bricks, and which decide by blame instead of by terms."""
-    if tree.type == AFR and not tree.writes_strictly and all(child.type == BRICK for child in tree.children):
+    if tree.writes_strictly:  # its inner mirrors do not run
+        return
+    if tree.type == AFR and all(child.type == BRICK for child in tree.children):
         yield tree
     for below in (*tree.children, *filter(None, (tree.namespace,))):
         yield from _mirrors(below)

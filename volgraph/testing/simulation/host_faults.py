@@ -169,12 +169,13 @@ def _sparse_steps(rng: random.Random, client: int) -> Iterator[tuple[float, Step
 def draw_host_faults(seed: int, tree: Tree, kinds: str | Collection[str] = "all", clients: int = 2) -> list[Fault]:
     """Return random faults of the kinds that the argument `host_faults` of `check_simulation` names.
 
-    Only mirrored bricks lose data. Without strict-writes, a mirror needs a heal before a second replica misses a
+    Only mirrored bricks lose data. Under the blame rules, a mirror needs a heal before a second replica misses a
     change, so faults that overlap hit the same replica of each mirror. Only a power cut may hit them all.
     """
     rng, selected = random.Random(f"{seed}/host faults"), select(kinds)
     if not selected:
         return []
+    tree = tree._flattened()
     faults = draw_delays(seed, tree, clients, count=0) if rng.random() < 0.5 else []  # so that faults hit running fops
     _, favored = _theme(seed)
     for episode in range(EPISODES):
