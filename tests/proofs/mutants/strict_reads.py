@@ -244,8 +244,15 @@ def readable_if_settled(real, copies, replicas, is_dir):
     return found if not is_dir or rules.is_majority(len(found), replicas) else frozenset()
 
 
+async def lookup_unconditionally(reader, call, loc):
+    """Accept an answer that all replicas share, whatever the state of the directory."""
+    afr = reader._afr
+    outcomes = await lookups.query(afr, call, loc, afr.replicas.up, getattr(loc, "hint", ()))
+    return reader._agreed(loc, outcomes, len(afr.children))
+
+
 ANY_MAJORITY = wrapping(rules, "replies_needed", lambda real, _, replicas: real((), replicas))
-UNCONDITIONAL = partial(mock.patch.object, NameReader, "_conditional", NameReader._unanimous)
+UNCONDITIONAL = partial(mock.patch.object, NameReader, "_conditional", lookup_unconditionally)
 
 # --- schedules --------------------------------------------------------------------------------------------------------
 
