@@ -1,4 +1,4 @@
-"""Mirrors with `strict-writes` whose replicas go offline in turn, alone and below other translators."""
+"""Strict mirrors whose replicas go offline in turn, alone and below other translators."""
 
 from contextlib import asynccontextmanager
 from typing import ClassVar

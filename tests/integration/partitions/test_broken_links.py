@@ -1,4 +1,4 @@
-"""Scripted link failures between several clients and three served replicas."""
+"""Scripted link failures between several clients and three served replicas, under the blame rules."""
 
 import errno
 
@@ -9,6 +9,7 @@ from tests.support.waiting import wait_until
 
 # ruff: noqa: F811
 
+BLAME = "strict-writes off"
 NO_HEALER = "self-heal-daemon off"  # stands for a healer that has not reached the file yet
 MIRROR_LOCK_REQUEST = b"\0\0\0\3top\0"  # the lock domain, in XDR
 
@@ -19,7 +20,7 @@ def increment(file):
 
 
 def test_lock_holder_sees_the_previous_holders_writes(cluster):
-    one, two = cluster.client(), cluster.client("read-subvolume a")
+    one, two = cluster.client(BLAME), cluster.client(BLAME, "read-subvolume a")
     one.write_bytes("/counter", b"   0")
     wait_until(lambda: one.heal().clean)
     with one.open("/counter", "r+") as first, two.open("/counter", "r+") as second:
@@ -34,7 +35,7 @@ def test_lock_holder_sees_the_previous_holders_writes(cluster):
 @pytest.mark.parametrize("reads", ["strict-reads off", "strict-reads on"])
 @pytest.mark.parametrize("missed", ["ab", "ac", "bc"])
 def test_interrupted_append_is_whole_or_absent_after_the_next_append(cluster, missed, reads):
-    one, two = cluster.client(), cluster.client(reads)
+    one, two = cluster.client(BLAME), cluster.client(BLAME, reads)
     interrupted = b"the record of the client that is cut off\n"
     one.write_bytes("/log", b"first\n")
     with two.open("/log", "a") as second:
@@ -49,7 +50,7 @@ def test_interrupted_append_is_whole_or_absent_after_the_next_append(cluster, mi
 
 
 def test_strict_read_after_overlapping_outages_returns_data_or_eio(cluster):
-    vol = cluster.client(NO_HEALER, "strict-reads on")
+    vol = cluster.client(BLAME, NO_HEALER, "strict-reads on")
     vol.mkdir("/new")
     vol.mkdir("/cur")
     vol.write_bytes("/new/job", b"job")
@@ -67,7 +68,7 @@ def test_strict_read_after_overlapping_outages_returns_data_or_eio(cluster):
 
 
 def test_strict_read_survives_the_loss_of_one_link(cluster):
-    one, two = cluster.client("post-op-delay-secs 60"), cluster.client("strict-reads on")
+    one, two = cluster.client(BLAME, "post-op-delay-secs 60"), cluster.client(BLAME, "strict-reads on")
     one.write_bytes("/f", b"old")
     with one.open("/f", "r+") as first, two.open("/f") as second:
         first.write(b"new")  # leaves the file dirty, so the reader must lock it
@@ -77,8 +78,8 @@ def test_strict_read_survives_the_loss_of_one_link(cluster):
 
 
 def test_reader_never_sees_hole_in_replica_that_missed_append(cluster):
-    one, two = cluster.client(NO_HEALER), cluster.client(NO_HEALER)
-    reader = cluster.client(NO_HEALER, "read-subvolume a")
+    one, two = cluster.client(BLAME, NO_HEALER), cluster.client(BLAME, NO_HEALER)
+    reader = cluster.client(BLAME, NO_HEALER, "read-subvolume a")
     one.write_bytes("/log", b"first\n")
     wait_until(lambda: one.heal().clean)
     with one.open("/log", "a") as first, two.open("/log", "a") as second, reader.open("/log") as file:

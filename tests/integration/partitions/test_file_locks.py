@@ -1,12 +1,9 @@
-"""fcntl locks of the recommended mirror follow the majority, over real sockets."""
+"""fcntl locks of a strict mirror follow the majority, over real sockets."""
 
 from concurrent.futures import ThreadPoolExecutor
 
-from tests.support.mirrors import recommended_lines
 from tests.support.partitions.cluster import cluster as cluster
 from tests.support.waiting import HANG_SECONDS
-
-OPTIONS = recommended_lines(over_servers=True)
 
 
 def append_locked(vol, data):
@@ -16,7 +13,7 @@ def append_locked(vol, data):
 
 def test_waiter_gets_a_lock_whose_unlock_has_missed_a_silent_replica(cluster):
     """The silent link never times out here, and the servers' `lock-grace` is longer than the test's limit."""
-    holder, waiter = cluster.client(*OPTIONS, ping=600), cluster.client(*OPTIONS, ping=600)
+    holder, waiter = cluster.client(ping=600), cluster.client(ping=600)
     with ThreadPoolExecutor() as pool, holder.open("/log", "ab", buffering=0) as file:
         try:
             with file.lock():

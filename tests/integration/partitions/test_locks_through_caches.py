@@ -11,7 +11,7 @@ from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph.translators import Memory, Server
 
 BLOCK = 4096
-OPTIONS = "read-subvolume a", "self-heal-daemon off"
+OPTIONS = "strict-writes off", "read-subvolume a", "self-heal-daemon off"
 LAYERS = {
     "performance/read-ahead": ["active on"],
     "performance/write-behind": ["active on"],

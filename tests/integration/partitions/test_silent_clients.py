@@ -12,13 +12,13 @@ import pytest
 
 import volgraph
 from tests.support.cases import nightly
-from tests.support.mirrors import recommended_lines
 from tests.support.partitions.cluster import MIRROR, Cluster, mirror_spec, volume_block
 from tests.support.sharing.client_processes import client_process, write_mirror_spec
 from tests.support.waiting import HANG_SECONDS
 
 LEASE = 2
 BEYOND_LEASE = 2 * LEASE
+BLAME = "strict-writes off"
 EAGER = "post-op-delay-secs 60"
 
 
@@ -46,8 +46,8 @@ def append_locked(vol, data):
 
 @pytest.mark.expires_leases
 def test_suspended_client_does_not_block_a_directory(cluster):
-    vol = cluster.client()
-    with ThreadPoolExecutor() as pool, client_process(mirror_spec(cluster.ports, EAGER, ping=LEASE)) as other:
+    vol = cluster.client(BLAME)
+    with ThreadPoolExecutor() as pool, client_process(mirror_spec(cluster.ports, BLAME, EAGER, ping=LEASE)) as other:
         other.evaluate("vol.write_bytes('/one', b'1')")
         with suspended(other.process):
             pool.submit(vol.write_bytes, "/two", b"2").result(HANG_SECONDS)
@@ -57,7 +57,7 @@ def test_suspended_client_does_not_block_a_directory(cluster):
 
 @pytest.mark.nightly
 def test_busy_sync_client_keeps_contended_lock(cluster):
-    busy, other = cluster.client(ping=LEASE), cluster.client()
+    busy, other = cluster.client(BLAME, ping=LEASE), cluster.client(BLAME)
     with ThreadPoolExecutor() as pool, busy.open("/log", "ab") as file, file.lock():
         waiter = pool.submit(append_locked, other, b"second")
         deadline = time.monotonic() + BEYOND_LEASE
@@ -72,7 +72,7 @@ def test_busy_sync_client_keeps_contended_lock(cluster):
 @pytest.mark.nightly
 @pytest.mark.anyio
 async def test_blocked_event_loop_keeps_uncontended_locks_and_pending_calls(cluster):
-    spec = mirror_spec(cluster.ports, EAGER, ping=LEASE)
+    spec = mirror_spec(cluster.ports, BLAME, EAGER, ping=LEASE)
     async with volgraph.open(spec, wait=HANG_SECONDS) as vol, vol.open("/log", "ab") as file, file.lock():
         await file.write(b"1")
         in_flight = vol.graph.tasks.start(file.write(b"2"))
@@ -86,8 +86,10 @@ async def test_blocked_event_loop_keeps_uncontended_locks_and_pending_calls(clus
 @pytest.mark.expires_leases
 def test_blocked_event_loop_continues_after_losing_an_eager_lock(cluster, loop):
     pytest.importorskip(loop)
-    other = cluster.client()
-    spec = mirror_spec(cluster.ports, EAGER, ping=LEASE).replace("reconnect-interval 0.1", "reconnect-interval 600")
+    other = cluster.client(BLAME)
+    spec = mirror_spec(cluster.ports, BLAME, EAGER, ping=LEASE).replace(
+        "reconnect-interval 0.1", "reconnect-interval 600"
+    )
 
     async def main():
         async with volgraph.open(spec, wait=HANG_SECONDS) as vol, vol.open("/log", "a+b") as file:
@@ -106,11 +108,10 @@ def test_blocked_event_loop_continues_after_losing_an_eager_lock(cluster, loop):
 
 @pytest.mark.anyio
 @pytest.mark.expires_leases
-async def test_blocked_client_of_the_recommended_mirror_loses_its_short_lease_without_an_error(cluster, caplog):
-    options = *recommended_lines(over_servers=True), EAGER
-    other = cluster.client(*options)
+async def test_blocked_client_of_a_strict_mirror_loses_its_short_lease_without_an_error(cluster, caplog):
+    other = cluster.client(EAGER)
     with ThreadPoolExecutor() as pool:
-        async with volgraph.open(mirror_spec(cluster.ports, *options, ping=None), wait=HANG_SECONDS) as vol:
+        async with volgraph.open(mirror_spec(cluster.ports, EAGER, ping=None), wait=HANG_SECONDS) as vol:
             async with vol.open("/log", "a+b") as file:
                 await file.write(b"1")
                 pool.submit(append_locked, other, b"2").result(HANG_SECONDS)
@@ -124,9 +125,9 @@ async def test_blocked_client_of_the_recommended_mirror_loses_its_short_lease_wi
 @pytest.mark.anyio
 @pytest.mark.expires_leases
 async def test_blocked_event_loop_cannot_write_under_a_lost_fcntl_lock(cluster):
-    other = cluster.client()
+    other = cluster.client(BLAME)
     with ThreadPoolExecutor() as pool:
-        async with volgraph.open(mirror_spec(cluster.ports, EAGER, ping=LEASE), wait=HANG_SECONDS) as vol:
+        async with volgraph.open(mirror_spec(cluster.ports, BLAME, EAGER, ping=LEASE), wait=HANG_SECONDS) as vol:
             file = await vol.open("/log", "ab")
             await file.lock().__aenter__()
             await file.write(b"1")
@@ -140,9 +141,9 @@ async def test_blocked_event_loop_cannot_write_under_a_lost_fcntl_lock(cluster):
 @pytest.mark.anyio
 @pytest.mark.expires_leases
 async def test_deferred_writes_survive_the_loss_of_an_eager_lock(cluster):
-    other = cluster.client()
+    other = cluster.client(BLAME)
     buffered = volume_block("buffered", "performance/write-behind", ["active on"], [MIRROR])
-    spec = mirror_spec(cluster.ports, EAGER, ping=LEASE) + buffered
+    spec = mirror_spec(cluster.ports, BLAME, EAGER, ping=LEASE) + buffered
     with ThreadPoolExecutor() as pool:
         async with volgraph.open(spec, wait=HANG_SECONDS) as vol, vol.open("/file", "wb") as file:
             for byte in range(30):
@@ -158,10 +159,12 @@ async def test_deferred_writes_are_not_repeated_after_a_lock_file_is_lost(cluste
         with other.open("/lock", "r+b") as lock, lock.lock():
             other.write_bytes("/file", b"next holder")
 
-    other = cluster.client()
+    other = cluster.client(BLAME)
     buffered = volume_block("buffered", "performance/write-behind", ["active on"], [MIRROR])
     with ThreadPoolExecutor() as pool:
-        async with volgraph.open(mirror_spec(cluster.ports, EAGER, ping=LEASE) + buffered, wait=HANG_SECONDS) as vol:
+        async with volgraph.open(
+            mirror_spec(cluster.ports, BLAME, EAGER, ping=LEASE) + buffered, wait=HANG_SECONDS
+        ) as vol:
             lock, file = await vol.open("/lock", "wb"), await vol.open("/file", "wb")
             await lock.lock().__aenter__()
             for _ in range(3):

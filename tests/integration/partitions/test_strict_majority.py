@@ -1,16 +1,15 @@
-"""`strict-writes` on three served replicas, with a second outage before the first is healed."""
+"""A strict mirror of three served replicas, with a second outage before the first is healed."""
 
 import errno
 
 import pytest
 
-from tests.support.mirrors import recommended_lines
 from tests.support.partitions.cluster import cluster  # noqa: F401
 
 # ruff: noqa: F811
 
 STRICT = "strict-writes on", "self-heal-daemon off"
-RECOMMENDED = *recommended_lines(over_servers=True), "self-heal-daemon off"
+PLAIN = ("self-heal-daemon off",)
 
 
 def test_acknowledged_write_is_complete_on_a_majority(cluster):
@@ -23,7 +22,7 @@ def test_acknowledged_write_is_complete_on_a_majority(cluster):
     assert [(cluster.root / name / "f").read_bytes() for name in "abc"] == [b"1100", b"1111", b"1111"]
 
 
-@pytest.mark.parametrize("options", [STRICT, RECOMMENDED], ids=["strict-writes", "recommended"])
+@pytest.mark.parametrize("options", [STRICT, PLAIN], ids=["strict-writes", "plain"])
 def test_file_moved_back_during_rolling_outage_keeps_one_name(cluster, options):
     vol = cluster.client(*options)
     vol.mkdir("/new")

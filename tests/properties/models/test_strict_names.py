@@ -1,4 +1,4 @@
-"""The model of directory entries under `strict-writes`, and its scenarios on the real mirror."""
+"""The model of directory entries in a strict mirror, and its scenarios on the real mirror."""
 
 import pytest
 

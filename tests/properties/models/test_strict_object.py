@@ -1,4 +1,4 @@
-"""The rules of `strict-writes` for one object are safe and make progress, and each of their clauses is needed."""
+"""The strict protocol's rules for one object are safe and make progress, and each of their clauses is needed."""
 
 import random
 

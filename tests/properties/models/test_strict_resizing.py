@@ -1,4 +1,4 @@
-"""The rules of `strict-writes` for adding and removing replicas are safe, and their clauses are needed."""
+"""The strict protocol's rules for adding and removing replicas are safe, and their clauses are needed."""
 
 import pytest
 

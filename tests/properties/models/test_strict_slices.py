@@ -1,4 +1,4 @@
-"""The rules of `strict-writes` for slices and ties are safe, and each of their clauses is needed."""
+"""The strict protocol's rules for slices and ties are safe, and each of their clauses is needed."""
 
 import random
 from collections import Counter

@@ -165,7 +165,7 @@ def test_call_that_loses_one_replica_may_fail_only_with_an_exemption(kind, error
     call = Op("x", kind, None, 10, 12, error)
     ops = [other, Op("x", "locked-read", None, 8, 9.5, OK), call]
 
-    assert list(judge_failures(ops, [Downtime("x", "b", 11, 20)], strict_reads=True)) == [(call, expected)]
+    assert list(judge_failures(ops, [Downtime("x", "b", 11, 20)])) == [(call, expected)]
 
 
 def test_call_is_recorded_before_it_returns(tmp_path):

@@ -1,6 +1,6 @@
 """Three client processes share three served replicas while links, clients and servers fail.
 
-For a longer run: `python -m tests.properties.partitions --seconds 1200 --seed 1 [--recommended]`.
+For a longer run: `python -m tests.properties.partitions --seconds 1200 --seed 1 [--strict-writes]`.
 """
 
 import random
@@ -8,7 +8,6 @@ import random
 import pytest
 
 from tests.support.cases import soak
-from tests.support.mirrors import recommended_lines
 from tests.support.partitions.arguments import parse_arguments
 from tests.support.partitions.faults import FAULTS
 from tests.support.partitions.history import OK
@@ -18,7 +17,7 @@ from tests.support.partitions.workloads import WORKLOADS
 pytestmark = pytest.mark.expires_leases
 
 STRICT = {"strict_writes": True, "progress": True, "wait_for_heal": False}
-FENCING = ("laggard-timeout 0.5",)
+WAITING, FENCING = ("laggard-timeout 0",), ("laggard-timeout 0.5",)
 
 
 def run_and_check_coverage(plan, directory):
@@ -29,7 +28,7 @@ def run_and_check_coverage(plan, directory):
         assert counts[kind, OK] >= len(plan.faults), counts
     assert counts["append", "ENOTCONN"], "no append was interrupted"
     assert counts["acquire", "EEXIST"] + counts["claim", "ENOENT"], "the clients never competed"
-    if plan.strict_writes and plan.strict_reads:
+    if plan.strict_writes:
         for kind in ("path", "resolve", "data", "readdir", "listed attributes"):
             assert counts[LOCK_FREE, kind] + counts[LOCK_FREE, f"{kind} (degraded)"], counts
     return availability
@@ -46,35 +45,31 @@ def test_history_with_strict_reads_meets_the_guarantees(tmp_path):
     run_and_check_coverage(Plan(2, faults=faults, strict_reads=True), tmp_path)
 
 
-@pytest.mark.parametrize("mirror", ["--recommended", soak("--strict-writes")])
-def test_overlapping_outages_with_strict_writes_meet_the_guarantees(mirror, tmp_path):
+@pytest.mark.parametrize("options", [(), soak(("--options", *WAITING))], ids=["fencing", "waiting"])
+def test_overlapping_outages_with_strict_writes_meet_the_guarantees(options, tmp_path):
     faults = "rolling-restart", "split-views", "interrupt-append", "kill-client"
-    plan, _ = parse_arguments([mirror, "--progress", "--seed", "3", "--seconds", "0", "--faults", *faults])
-    run_and_check_coverage(plan, tmp_path)
+    arguments = "--strict-writes", "--progress", "--seed", "3", "--seconds", "0", "--faults", *faults, *options
+    run_and_check_coverage(parse_arguments(arguments)[0], tmp_path)
 
 
 @pytest.mark.nightly
 def test_history_of_a_strict_tree_meets_the_guarantees(tmp_path):
     faults = "restart-leaves", "silence-leaf", "freeze-site-server", "lose-site", "rolling-restart", "interrupt-append"
-    arguments = "--recommended", "--leaves=2", "--progress", "--seed", "5", "--seconds", "0", "--faults", *faults
+    arguments = "--strict-writes", "--leaves=2", "--progress", "--seed", "5", "--seconds", "0", "--faults", *faults
     run_and_check_coverage(parse_arguments(arguments)[0], tmp_path)
 
 
-def test_recommended_flag_sets_options_that_the_command_line_can_override():
-    plan, _ = parse_arguments(["--recommended"])
-    assert (plan.strict_writes, plan.strict_reads, plan.wait_for_heal) == (True, True, False)
-    assert {"strict-writes on", "strict-reads on", *plan.options} == set(recommended_lines(over_servers=True))
+@pytest.mark.parametrize("flag", ["--strict-writes", "--recommended"])
+def test_strict_plan_checks_reads_and_lets_outages_overlap(flag):
+    plan, _ = parse_arguments([flag])
 
-    plan, _ = parse_arguments(["--recommended", "--options", *FENCING])
-    assert plan.options == FENCING
+    assert (plan.strict_writes, plan.reads_strictly, plan.wait_for_heal) == (True, True, False)
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("strict_reads", [False, True])
-@pytest.mark.parametrize("options", [(), FENCING], ids=["waiting", "fencing"])
-def test_long_history_with_strict_writes_meets_the_guarantees(strict_reads, options, tmp_path, record_property):
-    rules = {"strict_reads": strict_reads, "options": options, **STRICT}
-    plan = Plan(random.randrange(10**6), min_faults=300, faults=FAULTS, **rules)
+@pytest.mark.parametrize("options", [WAITING, FENCING], ids=["waiting", "fencing"])
+def test_long_history_with_strict_writes_meets_the_guarantees(options, tmp_path, record_property):
+    plan = Plan(random.randrange(10**6), min_faults=300, faults=FAULTS, options=options, **STRICT)
 
     availability = run_and_check_coverage(plan, tmp_path)
 

@@ -36,7 +36,7 @@ def start_service(run):
     for name in REPLICAS:
         run.start_brick(name)
     ports = {name: server.port for name, server in run.servers.items()}
-    spec = mirror_spec(ports, "strict-writes on", "strict-reads on", *run.plan.options, ping=None)
+    spec = mirror_spec(ports, *run.plan.options, ping=None)
     (run.directory / "data.vol").write_text(spec)
     (source,) = (text for _, text in code_blocks("docs/guide/web-services.md") if text.startswith("# app.py"))
     (run.directory / "app.py").write_text(source + "\nlogging.basicConfig(level=logging.INFO)\n")
@@ -66,7 +66,7 @@ def main():
     arguments = parser.parse_args()
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="volgraph-web-")))
-        port = start_service(stack.enter_context(Run(Plan(0, options=arguments.options).recommended(), directory)))
+        port = start_service(stack.enter_context(Run(Plan(0, options=arguments.options), directory)))
         upload_until(time.monotonic() + 1, port, random.Random(0))  # waits for the first worker
         with overloaded(directory), ThreadPoolExecutor(UPLOADERS) as pool:
             deadline = time.monotonic() + arguments.seconds

@@ -11,6 +11,7 @@ import pytest
 
 from tests.support.protocol.simulated import RawPeer, fails, run_with_server
 from tests.support.protocol.trees import client, new_site
+from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Flock, Graph, Loc, LockCommand, features_of
 from volgraph.graph.xdata import FINAL_CTIME_KEY, LAZY_CLOSE_KEY, PRESUME_ABSENT_KEY, fresh_gfid_xdata
 from volgraph.testing import SimNetwork, simulated
@@ -31,7 +32,7 @@ def simulation(test):
 
 
 def both_protocols(test):
-    return pytest.mark.parametrize("strict", [False, True], ids=["default", "recommended"])(simulation(test))
+    return pytest.mark.parametrize("strict", [False, True], ids=["blame", "strict"])(simulation(test))
 
 
 def at(name):
@@ -90,7 +91,7 @@ async def two_mounts(strict, brick=Memory, **options):
 
         def graph(host, seed):
             clients = [client(name, reconnect_interval=0.01) for name in "abc"]
-            top = (Afr.recommended if strict else Afr)("mirror", clients, self_heal_daemon=False, **options)
+            top = (Afr.recommended if strict else blame_mirror)("mirror", clients, self_heal_daemon=False, **options)
             return Graph(top, simulated(seed, host, site.network))
 
         async with graph("one", 2) as one:
@@ -141,7 +142,7 @@ async def test_small_file_costs_four_messages_and_a_share_of_one_release(strict,
 @simulation
 async def test_mirror_of_served_mirrors_closes_lazily_and_presumes_nothing(open_fds):
     def pair(name):
-        return Afr(name, [Memory(name + "0"), Memory(name + "1")], self_heal_daemon=False)
+        return blame_mirror(name, [Memory(name + "0"), Memory(name + "1")], self_heal_daemon=False)
 
     async with two_mounts(False, pair) as (one, two, _):
         assert (features_of(one.afr).lazy_close, features_of(one.afr).presumed_absence) == (True, False)
@@ -281,7 +282,7 @@ async def test_large_directory_is_listed_only_once(strict, sent, monkeypatch):
 
 
 @simulation
-async def test_strict_reads_without_strict_writes_presume_nothing(sent):
+async def test_strict_reads_under_the_blame_rules_presume_nothing(sent):
     async with two_mounts(False, strict_reads=True) as (one, _, _):
         await one.fill()
         sent.clear()

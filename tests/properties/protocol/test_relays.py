@@ -321,22 +321,21 @@ async def test_accept_refuses_while_a_relayed_client_uses_the_old_disk(flat):
 
 
 @other_client_slow
-async def test_default_mirror_is_resized_only_when_relayed_clients_agree(flat):
-    default = {"strict_writes": False, "strict_reads": False}
+async def test_blame_mirror_is_resized_only_when_relayed_clients_agree(flat):
     async with tree_of() as tree:
 
         def children(count, flat=False):
             return links([*tree.bricks] if flat else FIVE)[:count]
 
-        async with tree.opening("y", children=children(4), **default) as y:
+        async with tree.opening("y", children=children(4), strict_writes=False) as y:
             await y.write_bytes("/f", OLD)
-            async with tree.opening("x", children=children(5, flat), **default) as x:
+            async with tree.opening("x", children=children(5, flat), strict_writes=False) as x:
                 with fails(errno.EBUSY):
                     await x.heal(accept="c1")
-        async with tree.opening("y", children=children(5), **default) as y:
+        async with tree.opening("y", children=children(5), strict_writes=False) as y:
             await y.heal(accept="c1")
             assert tree.contents("/f") == OLD
-            async with tree.opening("x", children=children(4, flat), **default) as x:
+            async with tree.opening("x", children=children(4, flat), strict_writes=False) as x:
                 with fails(errno.EBUSY):
                     await x.admin.forget("c1")
 

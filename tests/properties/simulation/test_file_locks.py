@@ -30,7 +30,7 @@ from volgraph.translators.cluster.afr.mirror.locks.posix import ApplicationLocks
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
-DEFAULT_RULES = {"strict_writes": False, "strict_reads": False, "laggard_timeout": 0}
+BLAME_RULES = {"strict_writes": False, "laggard_timeout": 0}
 
 
 @pytest.fixture
@@ -79,7 +79,7 @@ async def retry(file, type=WRITE, pause=0.3):
 # --- a waiter keeps no replica from the holder ------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("options", [{}, DEFAULT_RULES], ids=["recommended", "default"])
+@pytest.mark.parametrize("options", [{}, BLAME_RULES], ids=["strict", "blame"])
 @pytest.mark.parametrize("standbys", [1, 6])
 async def test_holder_keeps_lock_through_resets_and_restarts_while_others_wait(stack, standbys, options):
     cluster, (ours, *theirs) = await open_files(stack, "x" + "yz" * 3, **options)

@@ -11,6 +11,7 @@ import pytest
 
 import volgraph
 from tests.support.late_wrappers import Delay, Queue, Retry, RetryAnything, RetryInTask, RetryWhenUp, Timeout
+from tests.support.rules import blame_mirror
 from volgraph import Translator, testing
 from volgraph.graph import FOPS, FopKind, State
 from volgraph.graph.plugins.draining import _is_unlock
@@ -21,7 +22,7 @@ from volgraph.translators.debug.delay_gen import DelayGen
 MEMBERSHIP_PID = -1
 """These calls share one lock owner, and most of them need no lock."""
 
-both_mirrors = pytest.mark.parametrize("mirror", [Afr.recommended, Afr], ids=["recommended", "default"])
+both_mirrors = pytest.mark.parametrize("mirror", [Afr.recommended, blame_mirror], ids=["strict", "blame"])
 
 
 @attrs.define(eq=False, slots=False)
@@ -241,7 +242,7 @@ def test_heal_that_waits_for_its_source_does_not_continue_on_a_reconnected_sink(
 @pytest.mark.parametrize("seed", range(10))
 def test_no_change_or_heal_is_late_under_random_resets(mirror, seed):
     rng = random.Random(seed)
-    lacks_file = [errno.ESTALE] if mirror is Afr else []  # from a replica that has missed the creation
+    lacks_file = [errno.ESTALE] if mirror is blame_mirror else []  # from a replica that has missed the creation
 
     def delay(name, children):
         return DelayGen(name, children, delay_percentage=4, delay_duration=2_000_000)

@@ -1,4 +1,4 @@
-"""A mirror with strict-writes and strict-reads is linearizable in the simulation, and its replicas converge."""
+"""A strict mirror is linearizable in the simulation, and its replicas converge."""
 
 import errno
 import random
@@ -49,7 +49,7 @@ def test_single_brick_is_linearizable():
     assert min(stats.faults[fault.value] for fault in (Go.CUT, Go.KILL, Go.CLIENT_KILL)) > 0
 
 
-def test_default_rules_are_not_linearizable():
+def test_blame_rules_are_not_linearizable():
     tree = blame_plan("mirror", *map(brick, "abc"), strict_reads=True, self_heal_daemon=False)
     runs = (simulate(tree, draw_path_workload(n), draw_outages(n, tree), n, linearizable=True) for n in range(14, 99))
 

@@ -8,6 +8,7 @@ import pytest
 
 import volgraph
 from tests.support.protocol.fixed_latency import FixedLatencyNetwork
+from tests.support.rules import blame_mirror
 from volgraph import Graph, Seams, Translator
 from volgraph.graph import State
 from volgraph.graph.runtime import local_files
@@ -18,7 +19,7 @@ from volgraph.translators.protocol.client.handshake import NOTED_SECONDS, QUICK_
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 with_layers = pytest.mark.parametrize("is_layered", [False, True], ids=["plain", "layered"])
-both_mirrors = pytest.mark.parametrize("mirror", [Afr.recommended, Afr], ids=["recommended", "default"])
+both_mirrors = pytest.mark.parametrize("mirror", [Afr.recommended, blame_mirror], ids=["strict", "blame"])
 
 
 @pytest.fixture(autouse=True)
@@ -84,7 +85,7 @@ async def not_in_use(volume):
 @with_layers
 @pytest.mark.parametrize("end", ["kill", "heal"])
 async def test_stale_marker_protects_new_clients_on_its_host_until_it_ends(is_layered, end):
-    async with serving("ab", Afr, is_layered) as site:
+    async with serving("ab", blame_mirror, is_layered) as site:
         writer = await site.open("x")
         await site.take_offline("b", "x")
         await writer.write_bytes("/f", b"new")

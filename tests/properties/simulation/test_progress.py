@@ -1,4 +1,4 @@
-"""With strict-writes, a call survives the loss of one replica, and its change is applied once."""
+"""In a strict mirror, a call survives the loss of one replica, and its change is applied once."""
 
 import errno
 import re

@@ -9,7 +9,6 @@ import pytest
 
 import volgraph
 from tests.support.cases import soak
-from tests.support.mirrors import recommended_lines
 from tests.support.partitions.cluster import volume_block
 from tests.support.simulation.silence import briefly, servers
 from volgraph import testing
@@ -22,8 +21,8 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 SECONDS, OUTAGE = 30, 5
 WAIT = f"quorum-wait {SECONDS}"
-STRICT = recommended_lines(over_servers=True)
-both_protocols = pytest.mark.parametrize("rules", [(), STRICT], ids=["default", "strict"])
+BLAME, STRICT = ["strict-writes off"], ["strict-writes on"]
+both_protocols = pytest.mark.parametrize("rules", [BLAME, STRICT], ids=["blame", "strict"])
 
 
 def mirror(*options, name="mirror", hosts="abc"):
@@ -403,9 +402,9 @@ async def test_commands_and_closing_do_not_wait():
 
 
 async def test_inner_mirror_stalls_no_parent_that_has_a_quorum():
-    spec = mirror(WAIT) + mirror(name="second", hosts="de")
+    spec = mirror(WAIT, *BLAME) + mirror(*BLAME, name="second", hosts="de")
     async with running("abcde") as site:
-        volume = await site.open(spec + volume_block("top", "cluster/afr", [], ["mirror", "second"]))
+        volume = await site.open(spec + volume_block("top", "cluster/afr", BLAME, ["mirror", "second"]))
         await site.during_outage(volume.mkdir("/d"))
         await site.stop("abc")
         await briefly(volume.write_bytes("/f", b"data"))

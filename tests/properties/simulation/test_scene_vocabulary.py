@@ -10,6 +10,7 @@ import attrs
 import pytest
 
 from tests.support.kit.shrinking import no_shrinking as no_shrinking
+from tests.support.rules import blame_mirror
 from tests.support.simulation.quorum import Quorum
 from volgraph import Translator
 from volgraph.graph import FOPS
@@ -112,7 +113,7 @@ def test_fault_waits_for_a_late_call_whatever_else_is_held(fault, other):
 
 @pytest.mark.parametrize("changes", ["2 one append x; 2 two append x", "2 one put x; 2 two put x; 3 a fails writeback"])
 def test_nothing_excuses_a_split_brain_of_acknowledged_changes(changes):
-    story = play(f"1 one loses b; 1 two loses a; {changes}", partial(Afr, "mirror", quorum_type="none"))
+    story = play(f"1 one loses b; 1 two loses a; {changes}", partial(blame_mirror, "mirror", quorum_type="none"))
 
     assert story.kind == "unreadable"
 

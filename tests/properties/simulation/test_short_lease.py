@@ -1,4 +1,4 @@
-"""How long a silent client of the recommended mirror stops other writers. Durations are in virtual time."""
+"""How long a silent client of a strict mirror stops other writers. Durations are in virtual time."""
 
 import anyio
 import pytest
@@ -48,7 +48,7 @@ async def test_silent_client_stops_other_writers_for_at_most_five_seconds(names,
         ({"strict_writes": False, "laggard_timeout": 0}, 10),
     ],
 )
-async def test_explicit_timeout_and_default_rules_keep_their_lease(options, lease):
+async def test_explicit_timeout_and_blame_rules_keep_their_lease(options, lease):
     async with locking_clients("xy", **options) as (cluster, (x, y)), x.open(PATH, "r+b") as file:
         await file.pwrite(b"x", 0)
         cluster.network.freeze("x", 40)

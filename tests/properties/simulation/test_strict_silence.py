@@ -1,4 +1,4 @@
-"""`laggard-timeout` with `strict-writes` (rules 25 to 27). All durations are in virtual time."""
+"""`laggard-timeout` of a strict mirror (rules 25 to 27). All durations are in virtual time."""
 
 import errno
 import os
@@ -43,15 +43,15 @@ CALLS = {
 }
 
 
-@pytest.mark.parametrize("strict_reads", [False, True])
+@pytest.mark.parametrize("has_eager_lock", [False, True])
 @pytest.mark.parametrize("call", CALLS)
-async def test_first_call_after_server_goes_silent_waits_briefly(call, strict_reads):
+async def test_first_call_after_server_goes_silent_waits_briefly(call, has_eager_lock):
     async with servers() as cluster:
-        volume = await cluster.client(strict_reads=strict_reads)
+        volume = await cluster.client()
         await volume.mkdir("/d")
         async with volume.open("/d/f", "w+") as file:
             await file.write(b"text")
-            await anyio.sleep(0 if strict_reads else 5)  # with and without an eager lock
+            await anyio.sleep(0 if has_eager_lock else 5)
             cluster.network.partition("x", "a")
             await briefly(CALLS[call](volume, file))
             await briefly(file.close())

@@ -75,7 +75,7 @@ STACKS: dict[str, Stack] = {
         "mirror", [bricks.posix(), bricks.posix(metadata="sidecar"), Memory("c")]
     ),
     "strict, served and degraded": lambda bricks: strict_volume(
-        [Memory("a"), Memory("b"), bricks.posix()], "degraded", served=True, strict_reads=True
+        [Memory("a"), Memory("b"), bricks.posix()], "degraded", served=True
     ),
 }
 

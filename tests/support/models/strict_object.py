@@ -1,4 +1,4 @@
-"""A model of one object under `strict-writes`. Its clients decide by calling the product's `strict.rules`.
+"""A model of one object in a strict mirror. Its clients decide by calling the product's `strict.rules`.
 
 A step is one message at one replica, one decision of a client, or one fault. Any request or reply may be lost, and any
 client may die. A client may take a lock that another holds. This means that the holder's link broke: the holder does

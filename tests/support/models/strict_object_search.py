@@ -1,4 +1,4 @@
-"""Search the model of one object under `strict-writes` for a violation, with all clauses or without one."""
+"""Search the model of one object in a strict mirror for a violation, with all clauses or without one."""
 
 import argparse
 import gc

@@ -1,4 +1,4 @@
-"""A model of adding and removing replicas under `strict-writes`, with one object. It calls `rules` and `resizing`.
+"""A model of adding and removing replicas in a strict mirror, with one object. It calls `rules` and `resizing`.
 
 A step is one request of a command at one root, one probe, or one whole operation on the object. A command may stop
 after any step, and be repeated. One *resident* client keeps what it has read from each root until it probes that again,

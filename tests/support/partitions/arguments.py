@@ -19,10 +19,9 @@ def parse_arguments(argv):
     parser.add_argument("--faults", nargs="+", choices=ALL_FAULTS, help="inject only these")
     parser.add_argument("--workloads", nargs="+", choices=MOUNT_WORKLOADS, help="run only these")
     parser.add_argument("--mount", nargs="*", metavar="FLAG", help="work through mounts with these flags (as root)")
-    parser.add_argument("--recommended", action="store_true", help="set the options of the recommended mirror")
+    parser.add_argument("--strict-writes", "--recommended", action="store_true", help="instead of the blame rules")
     parser.add_argument("--leaves", type=int, default=0, choices=range(6), help="run three sites of that many leaves")
-    parser.add_argument("--strict-reads", action="store_true", help="set the option, and check its guarantees")
-    parser.add_argument("--strict-writes", action="store_true", help="set the option, and let outages overlap")
+    parser.add_argument("--strict-reads", action="store_true", help="add that option to the blame rules")
     parser.add_argument("--progress", action="store_true", help="check that calls with a majority succeed")
     parser.add_argument("--options", nargs="+", default=(), metavar="'KEY VALUE'", help="further afr options")
     parser.add_argument("--default-timeouts", action="store_true", help="set no ping-timeout, as in a deployment")
@@ -30,14 +29,12 @@ def parse_arguments(argv):
     parser.add_argument("--keep", action="store_true", help="keep the files after a success too")
     arguments = vars(parser.parse_args(argv))
     arguments["ping_timeout"] = None if arguments.pop("default_timeouts") else PING_TIMEOUT
-    recommended = arguments.pop("recommended")
-    arguments["strict_writes"] |= recommended
     if arguments["progress"] and not arguments["strict_writes"]:
-        parser.error("--progress needs --recommended or --strict-writes")
+        parser.error("--progress needs --strict-writes")
     if arguments["progress"] and arguments["mount"] is not None:
         parser.error("--progress cannot judge the calls of a mount")
     if arguments["leaves"] and (not arguments["strict_writes"] or arguments["mount"] is not None):
-        parser.error("--leaves needs --recommended or --strict-writes, and no --mount")
+        parser.error("--leaves needs --strict-writes, and no --mount")
     possible = TREE_FAULTS if arguments["leaves"] else FAULTS
     if not set(arguments["faults"] or ()) <= {*possible, "overload"}:
         parser.error("the faults of leaves and sites need --leaves")
@@ -51,5 +48,5 @@ def parse_arguments(argv):
         arguments["faults"] = possible if arguments["strict_writes"] else SINGLE_OUTAGES
     if arguments["strict_writes"]:
         arguments["wait_for_heal"] = False
-    keep, plan = arguments.pop("keep"), Plan(**arguments)
-    return (plan.recommended() if recommended else plan), keep
+    keep = arguments.pop("keep")
+    return Plan(**arguments), keep

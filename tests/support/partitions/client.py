@@ -86,7 +86,7 @@ class Client:
 
 
 def counting_reads(plan):
-    if not (plan["strict_writes"] and plan["strict_reads"]):
+    if not plan["strict_writes"]:
         return nullcontext({})
     return counting_lock_free_reads()
 

@@ -133,7 +133,7 @@ def restart_server(run, victim, replicas):
         yield run.clients
 
 
-SINGLE_OUTAGES = tuple(ALL_FAULTS)  # those below begin a second outage before a heal, which needs `strict-writes`
+SINGLE_OUTAGES = tuple(ALL_FAULTS)  # those below begin a second outage before a heal, so the mirror is strict
 
 
 @fault

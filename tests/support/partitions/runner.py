@@ -39,7 +39,6 @@ from tests.support.partitions.workloads import (
     value_in,
 )
 from tests.support.paths import ROOT
-from tests.support.rules import STRICT
 from tests.support.scenarios.serving import ServerProcess
 from tests.support.waiting import HANG_SECONDS
 from volgraph.testing.simulation.progress import Downtime
@@ -59,12 +58,12 @@ class Plan:
     min_faults: int = 1
     faults: tuple[str, ...] = SINGLE_OUTAGES
     workloads: tuple[str, ...] = tuple(WORKLOADS)  # the counter's lock also refreshes the state of other files
-    strict_reads: bool = False
+    strict_reads: bool = False  # under the blame rules
     strict_writes: bool = False
-    progress: bool = False  # a call with a majority may fail only where the guarantees of strict-writes allow it
+    progress: bool = False  # a call with a majority may fail only where the strict protocol allows it
     options: tuple[str, ...] = ()  # further afr options
     mount: tuple[str, ...] | None = None  # if set, the clients work through mounts with these flags
-    wait_for_heal: bool = True  # after each fault, as the default write rules need; otherwise after each repetition
+    wait_for_heal: bool = True  # after each fault, as the blame rules need; otherwise after each repetition
     planted_bug: str | None = None  # `module:function` of a context manager that patches each client process
     leaves: int = 0  # if set, the mirror is a tree with that many leaves at each site, which needs `strict_writes`
     ping_timeout: float | None = PING_TIMEOUT  # None leaves that and the lease at their defaults, as a deployment does
@@ -74,12 +73,9 @@ class Plan:
         """The limit of each wait. Under split views, each change of owner recovers a site's leaves in turn."""
         return HANG_SECONDS * max(self.leaves, 1)
 
-    def recommended(self):
-        """Return this plan for the recommended mirror. Its own `options` take precedence."""
-        options = dict(STRICT) | dict(each.split(maxsplit=1) for each in self.options)
-        reads, writes = (options.pop(key) == "on" for key in ("strict-reads", "strict-writes"))
-        lines = tuple(f"{key} {value}" for key, value in options.items())
-        return attrs.evolve(self, strict_reads=reads, strict_writes=writes, options=lines)
+    @property
+    def reads_strictly(self):
+        return self.strict_writes or self.strict_reads
 
 
 class Summary(NamedTuple):
@@ -154,7 +150,7 @@ class Run(ExitStack):
             self.operator.mkdir(path)
         for path, content in INITIAL_FILES.items():
             self.operator.write_text(path, content)
-        reads = "strict-reads on" if self.plan.strict_reads else "strict-reads off"
+        reads = "strict-reads on" if self.plan.reads_strictly else "strict-reads off"
         for label, preferred in zip("xyz", REPLICAS, strict=True):  # whichever server is stale, a client prefers it
             links = {name: self.enter_context(Relay(self.servers[name].port)) for name in REPLICAS}
             options = reads, writes, f"read-subvolume {self.behind(preferred)[0]}", *self.plan.options
@@ -265,11 +261,11 @@ class Run(ExitStack):
         with self.record("heal"):
             self.wait(self._heal, "a clean heal", "not-healed")
         bricks = {name: read_brick(self.directory / name) for name in self.replicas}
-        strict_reads = self.plan.strict_reads and self.plan.mount is None  # the kernel's cache may lag
+        strict_reads = self.plan.reads_strictly and self.plan.mount is None  # the kernel's cache may lag
         rules = {"strict_reads": strict_reads, "outages_overlap": not self.plan.wait_for_heal}
         anomalies = [*check_bricks(bricks), *check(self.history.ops, bricks[self.replicas[0]], **rules)]
         if self.plan.progress:
-            failures = list(judge_failures(self.history.ops, self.downtimes, self.plan.strict_reads, self.plan.leaves))
+            failures = list(judge_failures(self.history.ops, self.downtimes, self.plan.leaves))
             anomalies += [Anomaly("majority-progress", op) for op, exemption in failures if exemption is None]
             self.exemptions = Counter(exemption for _, exemption in failures)
         for log in self.directory.glob("*.log"):

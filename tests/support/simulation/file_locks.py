@@ -1,4 +1,4 @@
-"""fcntl locks of the recommended mirror on a simulated network: a cluster, and a fuzzer of locks under faults."""
+"""fcntl locks of a strict mirror on a simulated network: a cluster, and a fuzzer of locks under faults."""
 
 import errno
 import math
@@ -8,9 +8,9 @@ from contextlib import asynccontextmanager, suppress
 
 import anyio
 
-from tests.support.rules import STRICT
 from tests.support.simulation.silence import servers
 from volgraph.graph import Flock, LockCommand, LockType
+from volgraph.translators.cluster.afr.mirror.mode import LAGGARD_SECONDS
 from volgraph.translators.protocol.client.locks import wire_owner
 
 READ, WRITE, UNLOCK = LockType
@@ -18,7 +18,6 @@ PATH = "/f"
 WIDTH = 8
 TCP_SECONDS = 42
 """How long a connection survives a silent link, as the real sockets are configured."""
-LAGGARD_SECONDS = float(dict(STRICT)["laggard-timeout"])
 
 
 @asynccontextmanager

@@ -102,7 +102,7 @@ async def names_after_heal(vol):
 
 
 def removed_tree_is_stale_by_gfid(count=2, outage_seconds=0, **options):
-    """With `strict-writes`, the objects are still parked after a short outage, and destroyed after a long one."""
+    """In a strict mirror, the objects are still parked after a short outage, and destroyed after a long one."""
 
     async def main():
         mirror = site("a", nodes := {}, count, **options)

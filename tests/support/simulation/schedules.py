@@ -1,4 +1,4 @@
-"""Directed schedules for the simulation of a mirror with strict-writes.
+"""Directed schedules for the simulation of a strict mirror.
 
     ab: write d/x, b<writev; power a; bc: read d/x
 
@@ -33,16 +33,16 @@ from unittest import mock
 import anyio
 import attrs
 
-from tests.support.rules import STRICT, blame_plan
 from volgraph.graph import fail
 from volgraph.graph.healing import HealReport
 from volgraph.graph.xdata import STRICT_KEY
-from volgraph.testing import brick, simulate
+from volgraph.testing import afr, brick, simulate
 from volgraph.testing.runtime.loop import now
 from volgraph.testing.simulation.cluster import Cluster
 from volgraph.testing.simulation.history import violations
 from volgraph.testing.simulation.paths import CONTENTS, MIXES, draw_operation, draw_via
 from volgraph.testing.simulation.plan import NAMES, Do, Fault, Go, Step
+from volgraph.translators.cluster.afr.mirror.mode import LAGGARD_SECONDS
 from volgraph.translators.cluster.afr.strict import sweep
 from volgraph.translators.cluster.afr.strict.copying import Copier
 from volgraph.translators.cluster.afr.strict.healer import StrictHealer
@@ -65,9 +65,8 @@ REQUESTS = {
 
 
 def recommended_mirror(replicas="abc", **options):
-    spec = dict(STRICT)
-    preset = {key.replace("-", "_"): True if value == "on" else float(value) for key, value in spec.items()}
-    return blame_plan("mirror", *map(brick, replicas), **(preset | options))
+    preset = {"strict_writes": True, "laggard_timeout": LAGGARD_SECONDS}
+    return afr("mirror", *map(brick, replicas), **(preset | options))
 
 
 def strict_mirror(replicas="abc", laggard_timeout=0.0, **options):

@@ -6,11 +6,10 @@ import anyio
 
 import volgraph
 from tests.proofs.mutants.clients import mirror_clients
-from tests.support.rules import blame_mirror
 from tests.support.status import messages
 from volgraph import testing
 from volgraph.graph import ROOT_GFID, Call, Loc
-from volgraph.translators import Client, Memory, Server
+from volgraph.translators import Afr, Client, Memory, Server
 from volgraph.translators.cluster.afr.strict.holds import Hold
 from volgraph.translators.cluster.afr.strict.rules import Record
 from volgraph.translators.common.parking import RECORD_KEY
@@ -31,8 +30,8 @@ class Cluster:
             Client(name, remote_host=name, remote_port=24007, remote_subvolume=name, **dict(link_options))
             for name in self.bricks
         ]
-        options = {"strict_writes": True, "strict_reads": True, "laggard_timeout": TIMEOUT, **options}
-        self.mirrors[host] = blame_mirror("mirror", links, **options)
+        options = {"strict_writes": True, "laggard_timeout": TIMEOUT, **options}
+        self.mirrors[host] = Afr("mirror", links, **options)
         return self.mirrors[host]
 
     def opening(self, host, **options):

@@ -167,7 +167,7 @@ class Errno(str):
 
 def _replay(entries, choices, calls):
     async def main():
-        async with strict_volume(strict_reads=True, read_subvolume=choices.pick("abc")) as volume:
+        async with strict_volume(read_subvolume=choices.pick("abc")) as volume:
             volume.afr.protocol.sweeper.schedule = lambda: None  # the scenario decides when to sweep
             await (replay := Replay(volume, choices)).populate(entries)
             for call in calls(replay.specification):

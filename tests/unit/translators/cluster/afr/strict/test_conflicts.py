@@ -1,4 +1,4 @@
-"""Scrubs of a mirror with `strict-writes`, and the cases in which its terms select no source."""
+"""Scrubs of a strict mirror, and the cases in which its terms select no source."""
 
 import errno
 import os

@@ -1,4 +1,4 @@
-"""The healer and the status of a mirror with `strict-writes`."""
+"""The healer and the status of a strict mirror."""
 
 import errno
 from functools import partial

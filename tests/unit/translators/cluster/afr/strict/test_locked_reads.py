@@ -16,7 +16,7 @@ async def test_read_that_waits_for_a_writer_sets_no_dirty_flag():
         sent.add(moment.fop)
         return OK
 
-    async with shared_mirror(strict_reads=True, strict_writes=True) as shared:
+    async with shared_mirror(strict_writes=True) as shared:
         writer, reader = shared.clients
         async with writer.vol.open("/f", "w") as file:
             await file.write(b"new")
