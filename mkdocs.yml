@@ -147,7 +147,7 @@ nav:
       - reference/volume.md
       - reference/fsspec.md
       - reference/platforms.md
-      - Default rules:
+      - Blame rules:
           - reference/blame-rules/mirrors.md
           - reference/blame-rules/repair.md
           - reference/blame-rules/reload.md
@@ -169,6 +169,7 @@ nav:
       - architecture.md
       - Design:
           - design/replication.md
+          - design/modes.md
           - design/healing.md
           - design/strict-writes.md
           - design/trees.md

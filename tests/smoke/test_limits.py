@@ -8,7 +8,7 @@ from tests.support.paths import ROOT
 
 DOCS = ROOT / "docs"
 EFFECTS = ["loses data", "stale data", "only fails"]
-PROTOCOLS = ["any", "strict", "default"]
+PROTOCOLS = ["any", "strict", "blame"]
 SECTIONS = {
     page.relative_to(DOCS).as_posix(): found[1]
     for page in sorted(DOCS.rglob("*.md"))
@@ -34,7 +34,7 @@ def test_limits_page_links_to_every_list():
     assert [page for page in SECTIONS if f"({page}#limits)" not in overview] == []
 
 
-def test_limits_of_the_default_rules_are_on_their_own_pages():
-    pages = [page for page, text in SECTIONS.items() if "| default |" in text]
+def test_limits_of_the_blame_rules_are_on_their_own_pages():
+    pages = [page for page, text in SECTIONS.items() if "| blame |" in text]
 
     assert pages == ["reference/blame-rules/mirrors.md", "reference/blame-rules/trees.md", "reference/glusterfs.md"]

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from tests.support.paths import ROOT
 
-UNNEEDED = "What the recommended mirror does not need"
+UNNEEDED = "What the strict mirror does not need"
 
 
 class Row(NamedTuple):

@@ -125,7 +125,7 @@ def test_example_order_is_saved_past_a_stalled_replica_with_laggard_timeout():
 
     async def main():
         replicas = [FaultInjector(name, [Memory(f"{name}-disk")]) for name in "abc"]
-        top = Afr.recommended("mirror", replicas, laggard_timeout=2)
+        top = Afr("mirror", replicas, laggard_timeout=2)
         async with volgraph.open(top, seams=testing.simulated(0)) as vol:
             replicas[0].watch(lambda fop: LATE)
             assert await shop["save_order"](vol, 1, "3 apples", timeout=5) == "saved"

@@ -14,14 +14,22 @@ def test_second_volume_gets_new_files_and_first_keeps_old_ones(reader):
     assert stored == {brick: ["old.txt" if brick in "abc" else "new.txt"] for brick in "abcdef"}
 
 
-def recommended(name):
-    return Afr.recommended(name, [Memory(f"{name}-{replica}", size_limit=1 << 20) for replica in "abc"])
+def test_pool_stores_a_file_on_all_replicas_of_one_mirror(reader):
+    reader.follow(section("guide/capacity.md", "Pool mirrors"))
+    reader.run("volgraph cp films.vol films.vol:/file")
+
+    holders = sorted(path.parent.name for path in reader.directory.glob("??/file"))
+    assert holders in (["a1", "a2", "a3"], ["b1", "b2", "b3"])
+
+
+def strict_mirror(name):
+    return Afr(name, [Memory(f"{name}-{replica}", size_limit=1 << 20) for replica in "abc"])
 
 
 @pytest.mark.anyio
 async def test_volume_grows_with_its_last_brick():
     sizes = []
-    async with volgraph.open(mirror := recommended("mirror")) as vol:
+    async with volgraph.open(mirror := strict_mirror("mirror")) as vol:
         for brick in mirror.children:
             brick.size_limit = 4 << 20
             space = await vol.statvfs("/")
@@ -31,8 +39,8 @@ async def test_volume_grows_with_its_last_brick():
 
 
 @pytest.mark.anyio
-async def test_pool_of_recommended_mirrors_checks_versions():
-    pool = Unify("pool", [recommended("first"), recommended("second")], namespace=recommended("names"))
+async def test_pool_of_strict_mirrors_checks_versions():
+    pool = Unify("pool", [strict_mirror("first"), strict_mirror("second")], namespace=strict_mirror("names"))
     async with volgraph.open(pool) as vol:
         first = await vol.put("/file", b"first", if_version=None)
         await vol.put("/file", b"second", if_version=first)

@@ -47,7 +47,7 @@ def test_example_spec_passes_volgraph_check(path: Path, capsys: pytest.CaptureFi
     assert (status, out.startswith(f"{path}: ok, ")) == (0, True)
     assert all(": warning: " in line for line in err.splitlines())
     if path.name != "stock-glusterfs-client.vol":  # a stock file has options that mean nothing here
-        expected = ("replicas allows split-brain", "the password is sent unencrypted")
+        expected = ("replicas allows split-brain", "the password is sent unencrypted", "option afr-dirty-xattr")
         assert [line for line in err.splitlines() if not any(each in line for each in expected)] == []
 
 

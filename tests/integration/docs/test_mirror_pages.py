@@ -3,7 +3,7 @@
 import volgraph
 from tests.support.commands import shell
 from tests.support.docs import code_blocks, section
-from volgraph.translators.cluster.afr import recommended_options
+from tests.support.reloading import edit
 
 
 def strict_bricks(directory):
@@ -15,23 +15,29 @@ def mirror_options(reader):
     return volgraph.load(reader.directory / "data.vol").volumes["mirror"].option_map
 
 
-def test_mirrors_guide_creates_the_recommended_mirror_and_adds_a_wait(reader):
+def test_mirrors_guide_creates_a_strict_mirror_and_adds_a_wait(reader):
     reader.follow(section("guide/mirrors.md"), edits="data.vol")
 
-    assert mirror_options(reader) == recommended_options(over_servers=False) | {"quorum-wait": "60"}
+    assert mirror_options(reader) == {"quorum-wait": "60"}
     assert reader.run("volgraph status data.vol").startswith("healthy\n")
     assert strict_bricks(reader.directory) == "abc"
 
 
-def test_conversion_keeps_files_and_gives_the_recommended_mirror(reader):
+def test_conversion_keeps_files_and_can_be_undone(reader):
     (reader.directory / "a").mkdir()
     reader.save("a/note.txt", "hello\n")
 
     reader.follow(section("guide/strict-writes.md"), edits="data.vol")
 
-    assert mirror_options(reader) == recommended_options(over_servers=False)
+    assert mirror_options(reader) == {}
     assert reader.contents("note.txt", *"abc") == {"hello\n"}
     assert strict_bricks(reader.directory) == "abc"
+
+    edit(reader.directory / "data.vol", "type cluster/afr", "type cluster/afr\n  option strict-writes off")
+    reader.run("volgraph convert data.vol")
+
+    assert reader.run("volgraph cat data.vol:/note.txt") == "hello\n"
+    assert strict_bricks(reader.directory) == ""
 
 
 def test_laptop_writes_while_its_server_is_offline(reader):

@@ -14,7 +14,6 @@ from tests.support.reader import Reader
 from tests.support.reloading import Writer, edit, follow_recipe
 from tests.support.waiting import HANG_SECONDS
 from volgraph.translators import Afr, Memory
-from volgraph.translators.cluster.afr import recommended_options
 
 TREES = "guide/trees.md"
 MIRROR_TREES = "reference/blame-rules/trees.md"
@@ -54,7 +53,7 @@ def test_saved_spec_opens_the_same_volume_as_the_stack(reader: Reader) -> None:
 
     assert reader.contents("hello", "a", "b", "c") == {"hello\n"}
     saved = volgraph.load(reader.directory / "data.vol").volumes["mirror"]
-    assert saved.option_map == recommended_options(over_servers=False)
+    assert saved.option_map == {}
     assert reader.run("volgraph status data.vol").startswith("healthy")
 
 
@@ -125,6 +124,10 @@ def test_pair_grows_into_a_tree_that_survives_the_documented_failures(reader: Re
     assert reader.run("volgraph ls --wait 60 top.vol:/").split() == ["first", "second", "third"]
     for name in ("first", "second", "third"):
         assert reader.contents(name, *LEAVES) == {"hello\n"}
+
+    reader.follow(section(MIRROR_TREES, "Move to a strict tree"))
+
+    assert reader.run("volgraph ls data.vol:/").split() == ["first", "second", "third"]
 
 
 def test_reload_guide_runs_from_top_to_bottom(reader: Reader, monkeypatch, capfd) -> None:

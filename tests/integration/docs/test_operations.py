@@ -36,7 +36,7 @@ BLOCKS = {
     if FENCE.search(text)
 }
 """The code blocks, by section."""
-RECOMMENDED, PAIR = "Create a volume", "Use only two replicas"
+STRICT, PAIR = "Create a volume", "Use only two replicas"
 
 
 def script(title: str) -> str:
@@ -66,7 +66,7 @@ NEW = "echo new > new.jpg\nvolgraph cp new.jpg photos.vol:/"
 OFFLINE = f"mv {B} offline\n{NEW}"
 HEAL_INFO = "volgraph heal --info photos.vol"
 
-SETUP = (RECOMMENDED, PAIR, "Copy files")
+SETUP = (STRICT, PAIR, "Copy files")
 WITH_SERVER = "Use disks separately"  # see test_mirror_pages.py
 RESTORE = (
     f"volgraph cp trip/beach.jpg photos.vol:/trip/removed.jpg\ncp -a {B} backup\n{NEW}\n"
@@ -74,20 +74,18 @@ RESTORE = (
 )
 SCENARIOS = {
     "List, move and remove files": Scenario(
-        "", then=("Use commands in a script",), failing=("volgraph cat photos.vol:/missing",), mirror=RECOMMENDED
+        "", then=("Use commands in a script",), failing=("volgraph cat photos.vol:/missing",), mirror=STRICT
     ),
-    "Check health": Scenario(
-        "", then=("Heal a replica", "Scrub", "Get alerts"), failing=(HEAL_INFO,), mirror=RECOMMENDED
-    ),
+    "Check health": Scenario("", then=("Heal a replica", "Scrub", "Get alerts"), failing=(HEAL_INFO,), mirror=STRICT),
     "Troubleshooting": Scenario(OFFLINE, equal=False),
-    "Replace a failed disk": Scenario(OFFLINE, kept=(b"beach\n", b"sunset\n", b"new\n"), mirror=RECOMMENDED),
+    "Replace a failed disk": Scenario(OFFLINE, kept=(b"beach\n", b"sunset\n", b"new\n"), mirror=STRICT),
     "New disks": Scenario(f"{OFFLINE}\nmkdir {B}", equal=False),
     "Repair a suspect brick": Scenario(f"sed -i 's/suspect 0/suspect 1/' {B}/.glusterfs/volgraph.owner"),
-    "Unplug a disk": Scenario("", mirror=RECOMMENDED),
-    "Add a replica": Scenario("mkdir -p d/photos", then=("Remove a replica",), mirror=RECOMMENDED),
+    "Unplug a disk": Scenario("", mirror=STRICT),
+    "Add a replica": Scenario("mkdir -p d/photos", then=("Remove a replica",), mirror=STRICT),
     "Change the disks": Scenario("volgraph scrub photos.vol", between="sed -i '/^volume b/,/^end-volume/d' photos.vol"),
     "Forget a dead disk": Scenario(OFFLINE, equal=False),
-    "Restore a disk from a backup": Scenario(RESTORE, mirror=RECOMMENDED),
+    "Restore a disk from a backup": Scenario(RESTORE, mirror=STRICT),
     "Merge two mirrors": Scenario(
         f"mv {A} disk; mv {B} lost; mkdir {A} {B}\n{NEW}\nrm -r {A}; mv disk {A}",
         failing=("volgraph status photos.vol",),
@@ -211,7 +209,7 @@ def test_working_replica_can_be_forgotten_after_removal_from_spec(run: Run) -> N
 
 
 def test_keeper_example_serves_the_metric_to_alert_on(run: Run, tmp_path: Path) -> None:
-    create(run, RECOMMENDED)
+    create(run, STRICT)
     port = free_port()
 
     def is_healthy() -> bool:
@@ -224,7 +222,7 @@ def test_keeper_example_serves_the_metric_to_alert_on(run: Run, tmp_path: Path) 
 
 
 def test_event_hook_example_logs_an_outage(run: Run, tmp_path: Path) -> None:
-    create(run, RECOMMENDED)
+    create(run, STRICT)
     write_hook, keep = script("Get alerts").splitlines()
     prepare(run, f"{write_hook}\ntouch alerts.log")
     with service(*shlex.split(keep)[1:], cwd=tmp_path):

@@ -1,4 +1,4 @@
-"""Each rule of the strict protocol names the functions that implement it, whose docstrings begin with its number."""
+"""Each numbered rule of the design pages names the functions that implement it, whose docstrings cite its number."""
 
 import ast
 import re
@@ -8,7 +8,8 @@ from pathlib import Path
 ROOT = Path(__file__).parents[3]
 PAGE = (ROOT / "docs/design/strict-writes.md").read_text()
 SOURCE = ROOT / "translators"
-STRICT = SOURCE / "cluster/afr/strict"
+AFR = SOURCE / "cluster/afr"
+STRICT = AFR / "strict"
 NUMBERS = r"\d+(?:(?:, | and | to )\d+)*"
 
 
@@ -34,7 +35,7 @@ def citing_by_rule():
     found = defaultdict(set)
     for path in SOURCE.rglob("*.py"):
         if '"""Rule' in (text := path.read_text()):
-            top = next(each for each in (STRICT, STRICT.parent, SOURCE) if path.is_relative_to(each))
+            top = next(each for each in (STRICT, AFR, SOURCE) if path.is_relative_to(each))
             module = ".".join(path.relative_to(top).with_suffix("").parts)
             for name, docstring in functions_in(ast.parse(text), module):
                 if cited := re.match(rf"Rules? ({NUMBERS}):", docstring):
@@ -57,3 +58,36 @@ def test_code_mentions_only_rules_that_exist():
     text = "".join(path.read_text() for path in STRICT.glob("*.py"))
     mentioned = {number for each in re.findall(rf"\b[Rr]ules? ({NUMBERS})", text) for number in numbers_in(each)}
     assert mentioned <= named_by_rule().keys()
+
+
+# --- the rules for modes ----------------------------------------------------------------------------------------------
+
+
+def named_by_mode_rule():
+    page = (ROOT / "docs/design/modes.md").read_text()
+    rules = re.findall(r"^- \*\*M(\d+)\. (.*\n(?:(?: +.*)?\n)*)", page, re.MULTILINE)
+    return {int(number): set(re.findall(r"`(.+?)`", text.partition("Code:")[2])) for number, text in rules}
+
+
+def test_mode_rules_are_numbered_without_a_gap_and_code_mentions_no_other():
+    numbers = list(named_by_mode_rule())
+    text = "".join(path.read_text() for top in (SOURCE, ROOT / "volgraph/cli") for path in top.rglob("*.py"))
+
+    assert numbers == list(range(1, len(numbers) + 1))
+    assert set(map(int, re.findall(r"(?:\b[Rr]ules?| and) M(\d+)\b", text))) <= set(numbers)
+
+
+def test_mode_rule_names_existing_functions_and_all_that_cite_it():
+    named, docstrings = named_by_mode_rule(), {}
+    for path in AFR.rglob("*.py"):
+        module = ".".join(path.relative_to(AFR).with_suffix("").parts)
+        docstrings.update(functions_in(ast.parse(path.read_text()), module))
+    citing = {
+        (number, name)
+        for name, docstring in docstrings.items()
+        if (cited := re.match(r"Rules? (M\d+(?: and M\d+)*):", docstring))
+        for number in numbers_in(cited[1])
+    }
+
+    assert set().union(*named.values()) <= docstrings.keys()
+    assert citing <= {(number, name) for number, names in named.items() for name in names}

@@ -32,7 +32,7 @@ LOCAL_STACK = """
 import os
 from volgraph.translators import Afr, Posix
 bricks = [Posix(name, directory=os.path.abspath(name)) for name in ("left", "middle", "right")]
-stack = Afr.recommended("mirror", bricks)
+stack = Afr("mirror", bricks)
 """
 
 
@@ -115,7 +115,7 @@ def test_service_stores_uploads_through_an_outage_and_on_an_added_server(reader,
     assert curl("") == "not found\n"
 
     reader.follow(upload)
-    assert "  option strict-reads on\n  option laggard-timeout 2\n" in (tmp_path / "data.vol").read_text()
+    assert volgraph.link(volgraph.load(tmp_path / "data.vol")).node("mirror").is_strict
 
     reader.kill(a)
     assert (curl("-T hello.txt"), curl("")) == ("stored\n", "hello\n")

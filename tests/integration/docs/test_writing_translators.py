@@ -68,7 +68,7 @@ def test_name_recipe_refuses_every_way_to_name_a_file():
     names = {}
     exec(program("class NoExe"), names)
 
-    with volgraph.open_sync(names["NoExe"]("no-exe", [Afr.recommended("mirror", map(Memory, "abc"))])) as vol:
+    with volgraph.open_sync(names["NoExe"]("no-exe", [Afr("mirror", map(Memory, "abc"))])) as vol:
         vol.write_text("/old", "text")
         ways = {
             "written": lambda path: vol.write_text(path, "text"),

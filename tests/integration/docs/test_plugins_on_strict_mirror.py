@@ -1,4 +1,4 @@
-"""Every plugin of the README, the manual, examples/ and `volgraph new` works above and below the recommended mirror."""
+"""Every plugin of the README, the manual, examples/ and `volgraph new` works above and below a strict mirror."""
 
 import ast
 import errno
@@ -66,7 +66,7 @@ def test_plugins_are_found_in_every_source():
 
 @pytest.mark.parametrize("steps", [pytest.param(OUTAGE, id="one-outage"), nightly("", id="all")])
 @pytest.mark.parametrize("name", sorted(SOURCES.keys() - BRICKS))
-def test_plugin_works_above_recommended_mirror(name, steps, tmp_path):
+def test_plugin_works_above_strict_mirror(name, steps, tmp_path):
     assert check(name, f"above-strict: {steps}", tmp_path).passed
 
 
@@ -235,7 +235,7 @@ def test_file_above_the_size_limit_can_shrink(name, tmp_path):
         assert vol.read_bytes("/f") == DATA[:1500]
 
 
-def test_quorum_example_works_above_recommended_mirror():
+def test_quorum_example_works_above_strict_mirror():
     def stack(disks):
         return Quorum("quorum", [Afr.recommended("mirror", disks[:3]), *disks[3:]])
 
