@@ -1,4 +1,4 @@
-"""The table of docs/guide/blame-rules.md, cell by cell: what is possible happens, and the rest is refused."""
+"""The quorums of docs/reference/blame-rules/mirrors.md: what is possible happens, and the rest is refused."""
 
 import errno
 from collections.abc import Callable, Collection, Coroutine, Sequence

@@ -46,8 +46,9 @@ def on_servers(count, *options):
 
 
 def guarantees():
-    lines = re.findall(r"^\| (\d \|.*) \|$", (ROOT / "docs/guide/blame-rules.md").read_text(), re.MULTILINE)
-    assert len(lines) >= 6
+    page = (ROOT / "docs/reference/blame-rules/mirrors.md").read_text()
+    lines = re.findall(r"^\| (\d \|.*) \|$", page, re.MULTILINE)
+    assert len(lines) >= 5
     rows = [line.split(" | ") for line in lines]
     without_anomalies = ["no", "no", "no", "1"]  # the recommended mirror
     return nightly_except(rows, ci=[row for row in rows if row[2:] == without_anomalies])
