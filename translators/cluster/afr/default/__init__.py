@@ -1,4 +1,4 @@
-"""The default protocol: a quorum applies a change, and blames the replicas that missed it.
+"""The blame rules: a quorum applies a change, and blames the replicas that missed it.
 
 `docs/design/replication.md` and `docs/design/healing.md` have the rules. Modules and packages, in reading order:
 

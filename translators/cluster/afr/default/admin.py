@@ -1,4 +1,4 @@
-"""What the operator's commands need from the default protocol: a requested heal, and the checks before a removal."""
+"""What the operator's commands need from the blame rules: a requested heal, and the checks before a removal."""
 
 import errno
 from collections.abc import Collection, Sequence

@@ -1,4 +1,4 @@
-"""The fops of the default protocol. Each delegates to the code in `read` or `txn`."""
+"""The fops of the blame rules. Each delegates to the code in `read` or `txn`."""
 
 import errno
 import os

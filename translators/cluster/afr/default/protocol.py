@@ -1,4 +1,4 @@
-"""The default protocol as the mirror sees it: the construction of its components, and the operator's commands."""
+"""The blame rules as the mirror sees them: the construction of their components, and the operator's commands."""
 
 from collections.abc import Collection, Mapping, Sequence
 from typing import cast

@@ -1,4 +1,4 @@
-"""The decisions of the default protocol, as pure functions of the replicas' replies."""
+"""The decisions of the blame rules, as pure functions of the replicas' replies."""
 
 import errno
 from collections.abc import Collection, Mapping, Set

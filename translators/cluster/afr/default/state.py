@@ -1,4 +1,4 @@
-"""The state that only the default protocol has, and the interfaces through which its parts call each other."""
+"""The state that only the blame rules have, and the interfaces through which their parts call each other."""
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
@@ -123,7 +123,7 @@ class DefaultState(ReplicationProtocol):
 
 
 class DefaultMirror(Assembly):
-    """The static type of a mirror whose protocol is the default one. It is never instantiated."""
+    """The static type of a mirror that follows the blame rules. It is never instantiated."""
 
     protocol: DefaultState
 

@@ -1,7 +1,7 @@
 """Reading the change journal that a replica stores.
 
 Either protocol carries the entries of mirrors above, to which this mirror is one replica. What a mirror's own entries
-mean is up to the default protocol. `volgraph.translators.common.missed_changes` defines the encoding.
+mean is up to the blame rules. `volgraph.translators.common.missed_changes` defines the encoding.
 """
 
 import errno

@@ -111,7 +111,7 @@ class Reject(StrEnum):
     BUG = "bug"
     """A translator raised an exception that is not an `OSError`."""
     UNCONVERTED = "unconverted"
-    """The spec has `strict-writes`, and the brick has no mode marker."""
+    """The mirror is strict, and the brick has no mode marker."""
     STRICT = "strict-writes"
     """The brick has that mode, and the spec does not."""
     CONVERTING = "converting"
@@ -123,7 +123,7 @@ class Reject(StrEnum):
     UNKNOWN_MODE = "unknown-mode"
     """Its mode marker cannot be decoded."""
     NOT_A_BRICK = "not-a-brick"
-    """The spec has `strict-writes`, which the volume behind this child's server does not support."""
+    """The mirror is strict, and the volume behind this child's server does not support that."""
 
 
 MODE_CONFLICTS = frozenset(
@@ -204,7 +204,7 @@ class Member:
     superblock: Superblock | None = None
     """From the last probe, with the identity in spec order. None until a probe on this connection has succeeded."""
     marked_strict: bool = False
-    """Whether the root of that superblock has the marker of `strict-writes`."""
+    """Whether the root of that superblock has the marker of a strict mirror."""
     unconfirmed_by: set[int] = field(factory=set)
     """After it has returned, the peers that must be probed again first. They may know that it was replaced."""
     seen: Sighting | None = None

@@ -78,7 +78,7 @@ class InodeState:
     incomplete: frozenset[int] = frozenset()
     """The replicas with a partial copy."""
     attributes: Iatt | None = None
-    """With `strict-writes`, those that were last seen. An open fd reports them once the copies are gone."""
+    """In a strict mirror, those that were last seen. An open fd reports them once the copies are gone."""
     missed_removal: frozenset[int] = NO_REPLICAS
     """The replicas that are known to have missed the removal or replacement of a name of the object."""
     named_in: int = NO_EPOCH
@@ -88,7 +88,7 @@ class InodeState:
     stale_links: frozenset[int] = NO_REPLICAS
     """The replicas that report an outdated link count, although their copies may be good."""
     resized: frozenset[int] = NO_REPLICAS
-    """With strict-writes: the current copies that were probably cut or extended out of band."""
+    """In a strict mirror: the current copies that were probably cut or extended out of band."""
     split: bool = False
     """For a directory: whether each replica has missed entries that another one has."""
     in_doubt: frozenset[int] = NO_REPLICAS

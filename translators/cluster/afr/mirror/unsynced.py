@@ -3,7 +3,7 @@
 Each write belongs to an *era*, which ends when unsynced data may have been dropped. A write survives the end of its era
 only on a *holder*: a trusted replica that has applied it, has not lost power since, and still has a good copy.
 
-- With `strict-writes`, the era is part of the file's term. It ends only when no holder was the source of a recovery.
+- In a strict mirror, the era is part of the file's term. It ends only when no holder was the source of a recovery.
 - Otherwise it ends whenever any replica loses power. A replica shows that by a new write verifier, as in NFS, or by
   returning as suspect.
 
@@ -62,7 +62,7 @@ class UnsyncedWrites:
         self.files: OrderedDict[Gfid, Unsynced] = OrderedDict()
         self._losses: dict[Gfid, Loss] = {}
         self.era = 0
-        """The number of power losses seen, which is the era of the default protocol."""
+        """The number of power losses seen, which is the era under the blame rules."""
         self._powered_since: dict[int, int] = {}
         """The era that began with each replica's last power loss."""
         self._verifiers: dict[int, frozenset[bytes]] = {}

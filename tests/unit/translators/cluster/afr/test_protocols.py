@@ -14,7 +14,7 @@ from volgraph.translators.cluster.afr.strict.fops import StrictFops
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
-both_protocols = pytest.mark.parametrize("is_strict", [False, True], ids=["default", "strict"])
+both_protocols = pytest.mark.parametrize("is_strict", [False, True], ids=["blame", "strict"])
 
 
 def bricks():
@@ -29,9 +29,9 @@ async def test_protocol_implements_every_fop_of_the_interface(fops):
     assert interface - vars(fops).keys() == set()
 
 
-async def test_strict_mirror_builds_no_default_writer(monkeypatch):
-    for default_class in DefaultFops, OpenTransactions:
-        monkeypatch.setattr(default_class, "__init__", None)
+async def test_strict_mirror_builds_no_writer_of_the_blame_rules(monkeypatch):
+    for writer in DefaultFops, OpenTransactions:
+        monkeypatch.setattr(writer, "__init__", None)
 
     async with volgraph.open(Afr("mirror", bricks(), strict_writes=True)) as vol:
         await vol.write_bytes("/f", b"text")

@@ -1,7 +1,7 @@
 """Reading from one good copy, with failover to the next.
 
-By default, any copy that is not blamed may be read, and the set of such copies is cached for a while. With
-`strict-reads`, once any client has read a change, no client reads an older version.
+Without `strict-reads`, any copy that is not blamed may be read, and the set of such copies is cached for a while. With
+it, as in a guarded mirror, once any client has read a change, no client reads an older version.
 """
 
 import errno
@@ -77,7 +77,7 @@ async def _read_locked(afr: DefaultMirror, call: Call, gfid: Gfid, last: Inspect
 
 
 # --- strict reads -----------------------------------------------------------------------------------------------------
-# `strict-reads` rules out two anomalies that the default allows:
+# `strict-reads` rules out two anomalies:
 #
 # - A client reads a copy that has just missed another client's write.
 # - A failed write is visible, then disappears, and then is visible again.
@@ -89,7 +89,7 @@ async def _read_locked(afr: DefaultMirror, call: Call, gfid: Gfid, last: Inspect
 #   EIO.
 # - If the file changes before the copy is read, all children are asked again. If it keeps changing, it is read under a
 #   lock.
-# - A file that has lost its last name cannot be looked up. A caller that has it open reads it by the default rule.
+# - A file that has lost its last name cannot be looked up. A caller that has it open reads any good copy.
 
 HEALS_MAX = 3
 """How many times a strict read heals its object. A client that reaches other replicas may undo each heal."""

@@ -1,6 +1,6 @@
 """The heal history and the scrub cursor. Both are in the superblock, so that any process can read them.
 
-With `strict-writes`, the conflicts in the history protect data, and only `strict.conflict_record` may write it.
+In a strict mirror, the conflicts in the history protect data, and only `strict.conflict_record` may write it.
 """
 
 import errno

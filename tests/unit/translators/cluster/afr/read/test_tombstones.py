@@ -82,10 +82,8 @@ def test_parked_object_is_stale_for_a_second_client(fop, is_file):
             names = ["n0", "n1", "n2"]
             for name in names:
                 await tree.serve(Memory(name))
-            confirms = (fop, is_file) == ("stat", False)  # an ordinary read trusts a directory that has not changed
             first, second = (
-                Afr("n", [*map(tree.client, names)], strict_writes=True, strict_reads=confirms, self_heal_daemon=False)
-                for _ in "12"
+                Afr("n", [*map(tree.client, names)], strict_writes=True, self_heal_daemon=False) for _ in "12"
             )
             await tree.open(second, "other")
             await tree.open(first)
