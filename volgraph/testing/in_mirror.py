@@ -504,7 +504,7 @@ def check_in_mirror(
     replica alone, the volume must show exactly those changes. Raise `CheckFailed` with the shortest failing scenario.
 
     - `brick` returns an empty brick for each replica. To check a storage backend, pass only this.
-    - `positions` may also hold `"leg-strict"` and `"above-strict"`, which use the recommended mirror.
+    - `positions` may also hold `"leg-strict"` and `"above-strict"`, which use a strict mirror of three.
     - `allowed_errors` holds the errnos of deliberate refusals. With any, the translator is on every leg.
     - `examples` is the number of random scenarios per position. The fixed ones run first.
 

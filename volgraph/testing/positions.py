@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import attrs
 
 from volgraph.graph import Capability, Translator, all_capabilities, children_first, misplaced_nodes
+from volgraph.graph.graph import sites_of, written_children
 from volgraph.restart import rebuilt
 from volgraph.translators import Afr, Cipher, Follow, Memory, Trash, Unify
 
@@ -80,8 +81,11 @@ class Layout(NamedTuple):
 
 
 def _mirror_of(replicas: Sequence[Translator]) -> Translator:
-    """Return the default mirror of a pair, or the recommended mirror of more."""
-    return (Afr if len(replicas) == 2 else Afr.recommended)("test-mirror", replicas)
+    """Return a pair under the blame rules, which serves from either replica, or a strict mirror of more.
+
+    The choice is explicit, so that the translator under test cannot change the rules of its position.
+    """
+    return Afr("test-mirror", replicas, strict_writes=len(replicas) > len(REPLICAS))
 
 
 def _mirror(subject: Subject, names: Sequence[str], translated: Sequence[str] = ()) -> Translator:
@@ -100,7 +104,7 @@ def _leg(names: Sequence[str], subject: Subject) -> Translator:
 
 
 def _served_replicas(names: Sequence[str], subject: Subject) -> Layout:
-    servers = {top.name: top for top in map(rebuilt, _mirror(subject, names, names).children)}
+    servers = {top.name: top for top in map(rebuilt, written_children(_mirror(subject, names, names)))}
     return Layout([_mirror_of([*map(to_brick, servers)])], servers)
 
 
@@ -160,11 +164,11 @@ def _in_mirror(suffix: str, mirror: str, names: Sequence[str]) -> dict[str, Posi
 
 
 STRICT = "-strict"
-"""The suffix of a position's counterpart in the recommended mirror."""
+"""The suffix of a position's counterpart in a strict mirror."""
 POSITIONS = {
     "two-clients": Position("in use by two clients, which take turns", Subject.alone, _two_clients),
     **_in_mirror("", "a mirror of a and b", REPLICAS),
-    **_in_mirror(STRICT, "the recommended mirror of a, b and c", STRICT_REPLICAS),
+    **_in_mirror(STRICT, "a strict mirror of a, b and c", STRICT_REPLICAS),
     "above-itself": Position("above itself", lambda s: s.over(lambda: rebuilt(s.alone(), "-lower"))),
     "above-pool": Position("above a pool", lambda s: s.over(lambda: _pool(s.brick))),
     "below-pool": Position("on each disk of a pool", lambda s: _pool(s.alone)),
@@ -189,6 +193,8 @@ def obstacles(subject: Subject, position: str) -> Iterator[str]:
         return
     top = POSITIONS[position].stack(subject)
     yield from (problem.message for problem in misplaced_nodes(top))
+    if position in AS_REPLICA and sites_of(top):
+        yield "a strict mirror flattens the mirror under test, which therefore would not run"
     offered = all_capabilities(children_first(top))
     for node in offered:
         needs = node.needs | {Capability.JOURNAL} if node is top and position in AS_REPLICA else node.needs

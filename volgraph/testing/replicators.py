@@ -35,6 +35,10 @@ def is_strict(node: Translator) -> bool:
     return isinstance(node, Afr) and node.is_strict
 
 
+def is_guarded(node: Translator) -> bool:
+    return isinstance(node, Afr) and node.mode.is_guarded
+
+
 def reads_strictly(nodes: Iterable[Translator]) -> bool:
     """Return whether every afr among the nodes has strict reads, as a strict or guarded one does."""
     return all(node.mode.strict_reads for node in nodes if isinstance(node, Afr))

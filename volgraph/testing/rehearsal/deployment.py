@@ -14,7 +14,9 @@ import attrs
 from volgraph.graph import Graph, Translator, children_first, link
 from volgraph.graph.admin import Remote, find_all, mirrors_in
 from volgraph.graph.linking.registry import BUILT_IN, Types, is_built_in
+from volgraph.graph.status import one_line
 from volgraph.opening import warn_of_options
+from volgraph.translators.cluster.afr import Afr
 from volgraph.volspec import Option, Problem, Spec, SpecError, Volume, Word
 
 from ..simulation.cluster import PORT
@@ -56,6 +58,8 @@ class Deployment:
     """The names of the test files."""
     reconnect_seconds: float
     not_simulated: Sequence[str]
+    weaker_rules: Sequence[str]
+    """For each outermost mirror that is not strict: the reason and the remedy."""
 
     @property
     def local_disks(self) -> list[str]:
@@ -107,7 +111,16 @@ def deploy(spec: Spec, types: Mapping[str, type[Translator]], allow: Collection[
         files=_file_names(spec, graph),
         reconnect_seconds=max(getattr(node, "reconnect_interval", 0.0) for node in leaves),
         not_simulated=[*_limits(graph, local, units.values()), *notes],
+        weaker_rules=[*_weaker_rules(graph.top)],
     )
+
+
+def _weaker_rules(node: Translator) -> Iterator[str]:
+    if isinstance(node, Afr) and (problem := node.weaker_rules()) is not None:
+        yield one_line(problem.message, problem.remedies)
+    else:
+        for child in node.below:
+            yield from _weaker_rules(child)
 
 
 def _file_names(spec: Spec, graph: Graph) -> list[str]:
@@ -249,6 +262,11 @@ def _limits(graph: Graph, local: Collection[str], units: Iterable[Unit]) -> Iter
     remotes = find_all(graph.nodes, Remote)
     if remotes:
         yield "what is behind a server, such as a mirror: each ran as one volgraph brick with default options"
+    if names := [node.name for node in graph.find(Afr) if node.mode.may_fall_back]:
+        yield (
+            f"stored or foreign bricks: {', '.join(names)} ran the strict protocol, as on new ones;"
+            " `volgraph status` reports weaker rules"
+        )
     if sites := dict.fromkeys(unit.name for unit in units if len(unit.disks) > 1):
         yield f"relays, and the outage of one brick within {', '.join(sites)}: each of these failed only as a whole"
     if names := [node.name for node, remote in remotes.items() if remote.standbys]:

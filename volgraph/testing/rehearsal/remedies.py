@@ -1,6 +1,7 @@
 """The options that a rehearsal tries against its findings. To add one, list it in `REMEDIES`.
 
-A remedy is only a candidate: it is suggested if a rerun with it clears the finding. None may weaken a guarantee.
+A remedy is only a candidate: it is suggested if a rerun with it clears the finding. None may weaken a guarantee, or
+set what a mirror already derives.
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping
@@ -13,6 +14,8 @@ from volgraph.graph import Translator, children_first, link
 from volgraph.graph.admin import mirrors_in
 from volgraph.graph.linking.render import options_set
 from volgraph.graph.options import options_of
+from volgraph.translators.cluster.afr import Afr
+from volgraph.translators.cluster.afr.mirror.mode import STRICT_REPLICAS_MIN
 from volgraph.volspec import SpecError
 
 from .deployment import Deployment, with_options
@@ -30,25 +33,41 @@ class Remedy(NamedTuple):
     """Returns the options for one node. They apply only if the node's type declares them."""
 
 
-def _switch_on(key: str, children_min: int = 2) -> Callable[[Translator], Options]:
-    return lambda node: {key: "on"} if len(node.children) >= children_min and key not in options_set(node) else {}
+def _for_mirrors(options: Callable[[Afr], Options]) -> Callable[[Translator], Options]:
+    return lambda node: options(node) if isinstance(node, Afr) and len(node.children) > 1 else {}
 
 
-def _majority(node: Translator) -> Options:
-    options, count = options_set(node), len(node.children)
-    kind, majority = options.get("quorum-type", "auto" if count > 2 else "none"), count // 2 + 1
-    quorum = {"auto": (count + 1) // 2, "fixed": options.get("quorum-count", 1)}.get(kind, 1)
-    return {"quorum-type": "fixed", "quorum-count": str(majority)} if quorum < majority else {}
+@_for_mirrors
+def _wait_for_peer(afr: Afr) -> Options:
+    return {"wait-for-peer": "on"} if afr.is_served_pair and not afr.wait_for_peer else {}
 
 
-def _wait_for_peer(node: Translator) -> Options:
-    is_served_pair = [leaf.remote for leaf in children_first(node) if not leaf.below] == [True, True]
-    return _switch_on("wait-for-peer")(node) if is_served_pair else {}
+@_for_mirrors
+def _majority(afr: Afr) -> Options:
+    count = len(afr.children)
+    has_minority_quorum = afr.mode.quorum.met(range(count // 2))
+    return {"quorum-type": "fixed", "quorum-count": str(count // 2 + 1)} if has_minority_quorum else {}
 
 
-def _laggard_timeout(node: Translator) -> Options:
+@_for_mirrors
+def _strict_reads(afr: Afr) -> Options:
+    return {} if afr.mode.strict_reads else {"strict-reads": "on"}
+
+
+@_for_mirrors
+def _strict_writes(afr: Afr) -> Options:
+    """Only for mirrors that opt out: no option makes another one strict. A tree needs the change in its sites too."""
+    has_sites = any(isinstance(child, Afr) for child in afr.children)
+    is_site = any(isinstance(parent, Afr) for parent in afr.parents)
+    has_enough_replicas = has_sites or is_site or len(afr.children) >= STRICT_REPLICAS_MIN
+    return {"strict-writes": "on"} if afr.strict_writes is False and has_enough_replicas else {}
+
+
+@_for_mirrors
+def _laggard_timeout(afr: Afr) -> Options:
     """Only for the lowest mirrors, because one above them would need a longer time."""
-    return {"laggard-timeout": "2"} if len(mirrors_in(children_first(node))) == 1 else {}
+    is_lowest = len(mirrors_in(children_first(afr))) == 1
+    return {"laggard-timeout": "2"} if is_lowest and not 0 < afr.mode.laggard_timeout <= 2 else {}
 
 
 def _quorum_wait(node: Translator) -> Options:
@@ -63,8 +82,8 @@ def _ping_timeout(node: Translator) -> Options:
 REMEDIES = (
     Remedy([Column.STALE_READS, Column.CONFLICTS], _wait_for_peer),
     Remedy(SAFETY, _majority),
-    Remedy([Column.STALE_READS], _switch_on("strict-reads")),
-    Remedy([Column.WRITABLE, *SAFETY], _switch_on("strict-writes", children_min=3)),
+    Remedy([Column.STALE_READS], _strict_reads),
+    Remedy([Column.WRITABLE, *SAFETY], _strict_writes),
     Remedy([Column.WRITABLE], _quorum_wait),
     Remedy([Column.STALL], _laggard_timeout),
     Remedy([Column.STALL], _ping_timeout),

@@ -55,6 +55,8 @@ class Rehearsal:
     reruns: int
     """The number of further runs, with other options."""
     not_simulated: Sequence[str]
+    weaker_rules: Sequence[str] = ()
+    """For each mirror that is not strict: the reason, and a remedy that was not rehearsed, such as a third replica."""
 
     @property
     def runs(self) -> int:
@@ -73,7 +75,8 @@ class Rehearsal:
         """Return the results as JSON values."""
         rows = {name: _row_json(row) for name, row in self.rows.items()}
         counts = {"runs": self.runs, "reruns": self.reruns}
-        return {"situations": rows, **counts, "caveat": NO_PROOF, "not_simulated": list(self.not_simulated)}
+        notes = {"not_simulated": list(self.not_simulated), "weaker_rules": list(self.weaker_rules)}
+        return {"situations": rows, **counts, "caveat": NO_PROOF, **notes}
 
     def __repr__(self) -> str:
         table = [["situation", "runs", *map(_label, Column)]]
@@ -91,6 +94,8 @@ class Rehearsal:
         return "\n".join(map(printable, lines))
 
     def _footer(self) -> Iterator[str]:
+        if any(column in row.findings for row in self.rows.values() for column in SAFETY):
+            yield from (f"note: {text}" for text in self.weaker_rules)
         yield f"{self.runs} simulated runs, and {self.reruns} with other options. {NO_PROOF}"
         yield from (f"not simulated: {text}" for text in self.not_simulated)
 

@@ -71,7 +71,7 @@ def rehearse(
         search.deadline = began + seconds
         if remedies:
             search.find_remedies(rows)
-    return Rehearsal(rows, search.reruns, search.not_simulated)
+    return Rehearsal(rows, search.reruns, search.not_simulated, search.deployment.weaker_rules)
 
 
 def _read(spec: StrPath | Spec, params: Params | None, dialect: Dialect) -> Spec:

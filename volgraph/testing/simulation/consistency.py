@@ -112,7 +112,7 @@ def perform(
     destroyed = [line for line in scene if line.does == DESTROYED]
     # The recovery from an interrupted operation may need every disk.
     survives = survives_loss and len(destroyed) == 1 and not is_interrupted(played.done, destroyed[0].seconds)
-    violation = wrong(played.done, played.strict, played.losses, bool(destroyed), survives)
+    violation = wrong(played.done, played.strict, played.losses, bool(destroyed), survives, played.is_guarded)
     return Story(scene, played, *(violation or Violation("", "")))
 
 
@@ -320,7 +320,8 @@ def check_consistency(
 
     Clients change and read keys in `examples` scenes. The first scenes target well-known replication bugs, and the rest
     are generated from `seed`. An acknowledged change must be visible to all later reads. Raise `CheckFailed` with the
-    timeline of the smallest failing scene.
+    timeline of the smallest failing scene. An afr is judged by its mode: a strict or guarded one must also keep a value
+    that a read has returned, and lose no write when replicas fail in turn and a third is destroyed.
 
     `factory(disks)` creates the translator over the disks; each key is then a file, which clients overwrite, append to,
     replace, truncate and remove. Alternatively, `store` is your own class, constructed from one `Volume` per disk, with

@@ -11,7 +11,7 @@ at most once, at any time after its call. These outcomes are legal too:
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -104,27 +104,33 @@ class Violation(NamedTuple):
 
 
 def wrong(
-    done: Sequence[Done], strict: bool, losses: Sequence[float] = (), destroyed: bool = False, survives: bool = False
+    done: Sequence[Done],
+    strict: bool,
+    losses: Sequence[float] = (),
+    destroyed: bool = False,
+    survives: bool = False,
+    is_guarded: bool = False,
 ) -> Violation | None:
     """Return the first violation, or None. `losses` holds the times at which disks lost power.
 
     Without `strict` reads, a failed change may be seen by one read and not by the next, because another replica may not
-    have it. If a disk was `destroyed`, the volume may stay down unless it `survives` that.
+    have it. If a disk was `destroyed`, the volume may stay down unless it `survives` that. If it `is_guarded`, a
+    file may also fail with EIO, because the remaining copies blame each other.
     """
-    return next(_violations(done, strict, losses, destroyed, survives), None)
+    refusals = {"ENOTCONN", "EIO"} if is_guarded else {"ENOTCONN"}
+    return next(_violations(done, strict, losses, destroyed, refusals if destroyed and not survives else ()), None)
 
 
 def _violations(
-    done: Sequence[Done], strict: bool, losses: Sequence[float], destroyed: bool, survives: bool
+    done: Sequence[Done], strict: bool, losses: Sequence[float], destroyed: bool, allowed_errors: Collection[str]
 ) -> Iterator[Violation]:
     changes: defaultdict[str, list[Done]] = defaultdict(list)
     for each in done:
         if each.does != "get":
             changes[each.key].append(each)
-    may_stay_down = destroyed and not survives
     for each in done:
         yield from _reply_violations(each)
-        if each.client != LAST or not each.error or (may_stay_down and each.error == "ENOTCONN"):
+        if each.client != LAST or not each.error or each.error in allowed_errors:
             continue
         if not any(change.met_tearing_fault and not change.acked for change in _recent(each, changes[each.key])):
             where = "from the remaining disks" if destroyed else "although all disks are back"

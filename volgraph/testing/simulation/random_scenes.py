@@ -9,7 +9,7 @@ A scene is a series of steps, each with a fault and an operation. These rules ma
 """
 
 import random
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from itertools import count, cycle
 from statistics import median
@@ -18,9 +18,10 @@ from typing import NamedTuple
 import attrs
 
 from volgraph.graph import FOPS, FopKind, Translator, children_first
+from volgraph.graph.graph import written_children
 
 from .._common import made_by
-from ..replicators import is_afr
+from ..replicators import is_afr, is_guarded, is_strict
 from .cluster import to_brick
 from .host_faults import SKEWS, HostFault, draw_host_scene
 from .scene import (
@@ -65,21 +66,24 @@ class Siblings(NamedTuple):
     subtrees: Sequence[str]
     """The disks of each subtree, such as `("abc", "def", "ghi")`."""
     survive_loss: bool = False
-    """Whether acknowledged writes must survive the destruction of any one subtree."""
+    """Whether no read may miss an acknowledged write after the destruction of any one subtree."""
 
 
 def siblings_in(factory: Factory | None, disks: str) -> list[Siblings]:
-    """Return the groups of sibling subtrees of a stack, topmost first. Without any, the disks are one group."""
+    """Return the groups of sibling subtrees of a stack, topmost first. Without any, the disks are one group.
+
+    A flattened tree has two: its leaves, and then its sites, which also fail as a whole.
+    """
     bricks: list[Translator] = [to_brick(name) for name in disks]
     nodes = [*children_first(made_by(factory, bricks.copy()))] if factory else []
     found = []
     for node in nodes:
-        below = ("".join(each.name for each in children_first(child) if each in bricks) for child in node.children)
-        if len(subtrees := [*filter(None, below)]) > 1:
-            # Only strict writes promise that, and a mirror above them must not break their promise.
-            is_strict = any(getattr(each, "strict_writes", False) for each in children_first(node))
-            survive_loss = is_strict and is_afr(node) and len(subtrees) > 2
-            found.append(Siblings(subtrees, survive_loss))
+        # A mirror above a strict one must not break its promise.
+        keeps_writes = is_guarded(node) or (is_afr(node) and any(map(is_strict, children_first(node))))
+        for children in dict.fromkeys((written_children(node), node.children)):
+            below = ("".join(each.name for each in children_first(child) if each in bricks) for child in children)
+            if len(subtrees := [*filter(None, below)]) > 1:
+                found.append(Siblings(subtrees, survive_loss=keeps_writes and len(subtrees) > 2))
     return found[::-1] or [Siblings(list(disks))]
 
 
@@ -178,7 +182,9 @@ def _draw_usage(rng: random.Random, cast: Cast, tears: bool) -> Usage:
 def random_scenes(seed: int, cast: Cast, observed: Observed) -> Iterator[list[Line]]:
     """Yield scenes without end, and expect each played one in `observed`. The first are short, for a quick search."""
     rng = random.Random(seed)
-    host_faults = cycle(kind for kind in cast.host_faults if kind is not HostFault.FAILED_FOP)
+    kinds = deque(kind for kind in cast.host_faults if kind is not HostFault.FAILED_FOP)
+    kinds.rotate(-seed)  # so that short searches with different seeds meet all kinds
+    host_faults = cycle(kinds)
     for number in count():
         siblings = rng.choice((cast.groups[0], rng.choice(cast.groups))) if number else cast.groups[0]
         builder = _Builder(rng, cast, siblings, observed)

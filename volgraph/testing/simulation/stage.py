@@ -23,6 +23,7 @@ from volgraph.volume import Volume
 
 from .._common import innermost_error, made_by, validate_stack
 from ..payloads import ALPHABET
+from ..replicators import is_guarded, reads_strictly
 from .cluster import Cluster, Gate, Write, to_brick
 from .outcomes import Done
 from .plan import AFR, Fault, Go, Tree, brick
@@ -91,6 +92,8 @@ class Played:
     """The fops that the stack has used, also in the background."""
     methods: Collection[str] = ()
     """The operations that the store has."""
+    is_guarded: bool = False
+    """Whether a mirror is guarded. After a disk is destroyed, the others may then be unable to decide, and fail."""
 
     def reached(self, put: Done) -> set[str]:
         """Return the disks that had written a put's value when it returned, whether or not they had synced it.
@@ -135,7 +138,6 @@ class Stage(Cluster):
         super().__init__(Tree("disks", AFR, tuple(map(brick, names))), seed, tasks)
         self.factory = factory
         self.store = store
-        self.strict = True
         self.destroyed: set[str] = set()
         self.writes: list[Write] = []
         self._triggers = Triggers(lambda line: self.hosts[line.who].inject(_disk_fault(line)))
@@ -163,7 +165,6 @@ class Stage(Cluster):
             for top in disks if self.factory is None else [self.factory(disks)]:
                 intercept(top, lambda fops: {"fsync": partial(self._syncs[host].call, fops["fsync"])})
                 graphs.append(await running.enter_async_context(self.graph(host, top)))
-                self.strict = self.strict and all(getattr(node, "strict_reads", True) for node in graphs[-1].nodes)
             yield StoreClient(graphs, self.store([Volume(graph, umask=0o022) for graph in graphs]))
 
     async def play(self, scene: Sequence[Line]) -> Played:
@@ -184,13 +185,15 @@ class Stage(Cluster):
             store = await opened.connected()
             for key in sorted({each.key for each in done}):
                 done.append(await self._final_read(store, key))
+            nodes = [node for graph in opened.graphs for node in graph.nodes]  # the bricks have decided the modes
         disks = {name: await self._summarize_disk(name, [*self._values.names.values()]) for name in self.hosts}
         faults = [*(line for line in events if not line.trigger), *self._triggers.struck]
         faults.sort(key=lambda line: line.seconds)
         if isinstance(store, Files):  # any other store must make its changes atomic
             _allow_tearing(done, [line for line, _ in work], faults)
         calls, fops, methods = self._calls, self._triggers.fops, [does for does in OPERATIONS if hasattr(store, does)]
-        return Played(done, disks, self.strict, self.power_losses, self.writes, faults, calls, fops, methods)
+        strict, guarded = reads_strictly(nodes), any(map(is_guarded, nodes))
+        return Played(done, disks, strict, self.power_losses, self.writes, faults, calls, fops, methods, guarded)
 
     async def _work(self, client: str, left: deque[tuple[Line, str | None]], done: list[Done]) -> None:
         """Run one client's lines. If its process is killed, a new process continues with the next line."""

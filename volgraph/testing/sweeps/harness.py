@@ -14,11 +14,12 @@ from volgraph.graph import Graph, ParentUp, ReplyFuture, Seams, Translator, chil
 from volgraph.graph.admin import Healable, SelfHealing, find_all, mirrors_in
 from volgraph.graph.healing import HealReport, HealRequest
 from volgraph.graph.runtime.tasks import Tasks, has_event_loop
+from volgraph.translators.cluster.afr import Afr
+from volgraph.translators.cluster.afr.mirror.mode import Obstacle, Reason
 from volgraph.translators.storage.memory import Memory, MemoryStore
-from volgraph.translators.storage.strict_mode import ModeUser
 
 from .._common import made_by, validate_stack
-from ..replicators import Replicators
+from ..replicators import is_strict
 from ..runtime.loop import SimLoop
 from ..runtime.network import SimClock, simulated
 from ..runtime.transcript import where
@@ -199,12 +200,27 @@ HEAL_SECONDS = 60.0
 HEAL_ROUNDS_MAX = 10
 
 
-def replicators_in(replicate: Replicate, copies: int) -> Replicators:
-    """Validate and classify the stack that a factory builds."""
+def validated_stack(replicate: Replicate, copies: int) -> Translator:
+    """Return the stack that a factory builds over new bricks. Raise if it is invalid."""
     __tracebackhide__ = True
     top = made_by(replicate, _links([MemoryStore() for _ in range(copies)], range(copies)))
     validate_stack(top)
-    return Replicators.of(top)
+    return top
+
+
+def fall_back(top: Translator) -> list[str]:
+    """Give each mirror the guarded rules if bricks that were stored under the blame rules would. Return their names.
+
+    The strict protocol needs an event loop, so a sweep tests the other mode that a mirror without options can have.
+    """
+    names, todo = list[str](), [top]
+    while todo:
+        node = todo.pop()
+        if isinstance(node, Afr) and node.mode.may_fall_back:
+            node._use_blame_rules(Obstacle(Reason.STORED))
+            names.append(node.name)
+        todo += node.below
+    return names
 
 
 def _links(stores: Sequence[MemoryStore], reached: Collection[int]) -> list[FaultInjector]:
@@ -226,7 +242,7 @@ class Bench:
         self.everyone = tuple(range(copies))
         self.names = [link.name for link in _links(self._stores, self.everyone)]
         top = self._client(self.everyone)
-        if any(isinstance(node, ModeUser) and node.is_strict for node in children_first(top)):
+        if any(map(is_strict, children_first(top))):
             raise Unsupported("strict-writes needs an event loop, which this check lacks: use check_consistency")
         self._graph = open_inline(top)
         self._children = self._graph.find(FaultInjector)
@@ -387,6 +403,7 @@ class Bench:
     def _client(self, reached: Collection[int]) -> Translator:
         """Return a new replicator that can reach only the given children."""
         top = made_by(self._replicate, _links(self._stores, reached))
+        fall_back(top)
         for mirror in find_all(children_first(top), SelfHealing).values():
             mirror.disable_auto_heal()  # it needs a loop; the sweep heals after inspecting the bricks
         return top

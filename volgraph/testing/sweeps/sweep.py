@@ -23,9 +23,9 @@ import attrs
 
 from .. import _options
 from .._common import CheckFailed, replay_call
-from ..replicators import AFR_INVARIANTS, with_left_out
+from ..replicators import AFR_INVARIANTS, Replicators, with_left_out
 from ..runtime.loop import outside_loop
-from .harness import Bench, BlackBoxBench, Replicate, Unsupported, replicators_in
+from .harness import Bench, BlackBoxBench, Replicate, Unsupported, fall_back, validated_stack
 from .injection import (
     LATE,
     OK,
@@ -167,6 +167,7 @@ BLACK_BOX_FATES: Mapping[Phase, Sequence[Fate]] = {
 }
 """The fates for a custom replicator, which may query its replicas during a change, and take a lock repeatedly."""
 WITHOUT_STRICT_READS = tuple(name for name in INVARIANTS if name != "monotonic-reads")
+NOT_STRICT = "it needs an event loop, so {} ran under the guarded blame rules: use check_consistency too"
 AFTER_HEAL = ("no-stale-reads", "sound-blame", "differences-recorded", "heal-converges")
 STORAGE_INVARIANTS = ("acked-writes-kept", "sound-blame")
 """The invariants that compare what a brick stores with what was written."""
@@ -312,6 +313,10 @@ def check_faults(
     After each schedule the bricks are read, healed and compared. Raise `CheckFailed` with the violating schedule that
     has the fewest faults. A replicator other than afr is judged only by what clients read.
 
+    The strict protocol needs an event loop, which this check lacks. So a mirror without a protocol option runs under
+    the guarded blame rules, as on bricks that were stored so, and `left_out` reports that. `strict_writes=True` raises
+    `ValueError`.
+
     - `operation` is `WRITEV`, `APPEND` or `CREATE`. By default the first two run in turn.
     - `faults_max` limits the faults per schedule. None means no limit.
     - `examples` runs that many random schedules, selected by `seed`, instead of all.
@@ -383,11 +388,13 @@ class _Scope:
     ) -> _Scope:
         """A caller who names one of afr's invariants states that the stack uses afr's format."""
         __tracebackhide__ = True
-        replicators = replicators_in(factory, copies)
+        top = validated_stack(factory, copies)
+        left_out = {"strict-protocol": NOT_STRICT.format(", ".join(names))} if (names := fall_back(top)) else {}
+        replicators = Replicators.of(top)
         if replicators.only_afr or set(named or ()).intersection(AFR_INVARIANTS):
-            return cls(factory, operation, copies, usual if named is None else named, {}, black_box=False)
+            return cls(factory, operation, copies, usual if named is None else named, left_out, black_box=False)
         wanted = dict.fromkeys(("acked-writes-kept", *usual) if named is None else named)
-        left_out = replicators.left_out(wanted)
+        left_out |= replicators.left_out(wanted)
         return cls(factory, operation, copies, [n for n in wanted if n not in left_out], left_out, black_box=True)
 
     def run(self, search: Callable[..., SweepReport], **schedules: object) -> SweepReport:
