@@ -105,6 +105,14 @@ class Outline:
     behind: Outline | None = None
     """For a client: the served volume, if the server has described it."""
 
+    @property
+    def is_cluster(self) -> bool:
+        """Whether the stack leads to several volumes, as a mirror or a pool does."""
+        outline: Outline | None = self
+        while outline is not None and len(outline.below) < 2:
+            outline = outline.below[0] if outline.below else outline.behind
+        return outline is not None
+
 
 class Outlined(ABC):
     """A client whose server describes the volume that it serves."""

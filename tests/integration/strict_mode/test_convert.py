@@ -1,4 +1,4 @@
-"""Conversion between the default rules and strict-writes, and the commands that create or change a strict volume."""
+"""Conversion to the strict protocol and back, and the commands that create or change a strict volume."""
 
 import errno
 import itertools
@@ -22,7 +22,6 @@ from tests.support.gluster.volfiles import client_volume, volume
 from tests.support.reloading import service
 from volgraph.graph import Translator, fail
 from volgraph.translators import Memory
-from volgraph.translators.cluster.afr import conversion
 from volgraph.translators.cluster.afr.conversion import Converter
 from volgraph.translators.cluster.afr.strict.holds import DIRTY_KEY
 from volgraph.translators.cluster.afr.strict.sweep import Sweeper
@@ -156,7 +155,7 @@ async def test_disk_that_dies_during_a_conversion_can_be_replaced(monkeypatch):
     bricks = Bricks()
     await bricks.fill(True)
     with monkeypatch.context() as patch, fails_with(errno.EIO):
-        patch.setattr(conversion, "_revert", AsyncMock(side_effect=fail(errno.EIO)))
+        patch.setattr(Converter, "_revert", AsyncMock(side_effect=fail(errno.EIO)))
         await bricks.convert(False)
     bricks.stores["a"] = MemoryStore()
 

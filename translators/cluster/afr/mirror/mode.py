@@ -14,7 +14,7 @@ from attrs import frozen
 
 from volgraph.graph import State, Translator, Xdata, children_first
 from volgraph.graph.graph import sites_of, written_children
-from volgraph.graph.linking.placement import Outline, Outlined
+from volgraph.graph.linking.placement import Outlined
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy
 from volgraph.graph.translator import implementation_of
 from volgraph.translators.storage.changelog import COUNT_KEY
@@ -139,14 +139,8 @@ def is_cluster(replica: Translator) -> bool:
     while len(replica.below) == 1 and not replica.has_other_users:
         (replica,) = replica.below
     if (client := implementation_of(replica, Outlined)) is not None:
-        return _has_cluster(client.served_outline)
+        return client.served_outline is not None and client.served_outline.is_cluster
     return len(replica.below) > 1 and not replica.has_other_users
-
-
-def _has_cluster(outline: Outline | None) -> bool:
-    while outline is not None and len(outline.below) < 2:
-        outline = outline.below[0] if outline.below else outline.behind
-    return outline is not None
 
 
 # --- what the spec allows ---------------------------------------------------------------------------------------------
