@@ -170,6 +170,44 @@ async def test_one_disk_from_before_the_conversion_does_not_decide(shape, served
         assert await vol.read_bytes("/log") == b"new"
 
 
+@pytest.mark.parametrize("shape", ["abc", "abcd", ("ab", "cd")], ids=str)
+@each_place
+async def test_two_disks_from_before_the_conversion_do_not_serve_old_data(shape, served):
+    disks = disks_of(shape, served)
+    await disks.store()
+    backups = deepcopy({name: disks.stores[name] for name in "ab"})
+    await volgraph.convert(mirrors(shape, {name: disks.brick(name) for name in disks.stores}))
+    async with disks.open() as vol:
+        await vol.write_bytes("/log", b"new")
+    disks.stores |= backups
+
+    with pytest.raises(OSError, check=lambda error: error.errno == errno.ENOTCONN):
+        async with disks.open():
+            pass
+
+
+@each_place
+async def test_disk_of_another_strict_mirror_does_not_stop_a_stored_one(served):
+    disks, other = disks_of("abc", served), Disks("abc")
+    await disks.store()
+    async with other.open() as vol:
+        await vol.write_bytes("/log", b"other")
+    disks.stores["b"] = other.stores["b"]
+
+    async with disks.open() as vol:
+        assert await vol.read_bytes("/log") == b"12"
+
+
+@pytest.mark.parametrize("shape", ["abc", ("ab", "cd")], ids=str)
+async def test_silent_server_delays_the_fallback_only_briefly(shape):
+    disks = disks_of(shape, "abcd")
+    await disks.store()
+    disks.network.black_hole("client", letters(shape)[-1])
+    async with disks.serving(disks.served), Graph(disks.stack(), simulated(1, "client", disks.network)) as graph:
+        assert await graph.up(5)
+        assert await volgraph.Volume(graph).read_bytes("/log") == b"12"
+
+
 async def test_recommended_mirror_refuses_to_fall_back():
     disks = Disks("abc")
     await disks.store()

@@ -18,10 +18,10 @@ from volgraph.graph.linking.placement import Outlined
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy
 from volgraph.graph.translator import implementation_of
 from volgraph.translators.storage.changelog import COUNT_KEY
-from volgraph.translators.storage.strict_mode import BrickKind, ModeMarker, ModeUser, kind_of, obstacle_in
+from volgraph.translators.storage.strict_mode import BrickKind, Mode, ModeMarker, ModeUser, kind_of, obstacle_in
 
 from .quorum import Quorum, quorum_of
-from .superblock import identities
+from .superblock import decode, identities
 
 if TYPE_CHECKING:
     from .options import AfrSettings
@@ -192,10 +192,10 @@ def may_be_flattened(site: AfrSettings) -> bool:
 # --- what the bricks allow --------------------------------------------------------------------------------------------
 
 
-def obstacle_on(afr: AfrSettings, roots: Mapping[int, Xdata], has_waited: bool) -> Obstacle | None:
+def obstacle_on(afr: AfrSettings, roots: Mapping[int, Xdata]) -> Obstacle | None:
     """Rules M4 and M9: return why the bricks overrule the spec, given the xattrs of the roots that have replied.
 
-    One odd disk must not decide, whichever replies first. `has_waited` means that no more replies are expected soon.
+    One odd disk must not decide. A further root can withdraw the verdict, so wait for those that are about to reply.
     """
     markers = {child: ModeMarker.read(root) for child, root in roots.items()}
     of_sites = {child for child, root in roots.items() if _belongs_to_site(afr, root, markers[child])}
@@ -204,13 +204,26 @@ def obstacle_on(afr: AfrSettings, roots: Mapping[int, Xdata], has_waited: bool) 
     # A new strict mirror stores its markers before its identities.
     used = {child for child in roots.keys() - marked if identities(roots[child]) or roots[child].get(COUNT_KEY)}
     against = foreign | used | of_sites
-    are_half = 2 * len(against) >= len(afr.children)
-    is_unopposed = bool(against) and not marked and len(roots) == len(afr.children)
-    # Rule M9: a stored tree has a quorum with fewer than half of its leaves.
-    is_tree = bool(of_sites) and not marked and has_waited
-    if not (are_half or is_unopposed or is_tree):
+    count = len(afr.children)
+    if marked:
+        is_overruled = 2 * len(against) > count and not any(_is_successor(roots[each], roots) for each in marked)
+    else:  # rule M9: a stored tree has a quorum with fewer than half of its leaves
+        is_overruled = 2 * len(against) >= count or bool(of_sites) or (bool(against) and len(roots) == count)
+    if not is_overruled:
         return None
     return Obstacle(Reason.FOREIGN, afr.children[min(foreign)].name) if foreign else Obstacle(Reason.STORED)
+
+
+def _is_successor(marked: Xdata, roots: Mapping[int, Xdata]) -> bool:
+    """Return whether a strict root shows that the unmarked ones are backups from before their conversion."""
+    marker = ModeMarker.read(marked)
+    assert marker is not None
+    own = decode(marker.mirror, marked)
+    if marker.mode is not Mode.STRICT or own.identity is None:
+        return False
+    unmarked = [decode(marker.mirror, root) for root in roots.values() if ModeMarker.read(root) is None]
+    peers = [each for each in unmarked if each.identity is not None and each.identity.own in own.identity.everyone]
+    return bool(peers) and all(sum(each.generations.values()) < sum(own.generations.values()) for each in peers)
 
 
 def _is_foreign(replica: Translator) -> bool:
