@@ -9,6 +9,7 @@ import errno
 import os
 import shlex
 import stat
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from itertools import product
@@ -22,10 +23,12 @@ from volgraph.graph.linking.placement import placement_of
 from volgraph.graph.linking.registry import also_declared, is_overridden
 from volgraph.graph.linking.secret_files import all_secrets, secrets_of
 from volgraph.graph.runtime.local_files import privacy_warning
-from volgraph.graph.status import Problem, one_line
+from volgraph.graph.status import SPEC, Problem, SpecWords, one_line
+from volgraph.graph.status.text import UNNAMED
 from volgraph.graph.translator import implementation_of
 from volgraph.translators.base.block_transform import is_transform
-from volgraph.translators.storage.strict_mode import ModeUser
+from volgraph.translators.storage.strict_mode import ModeUser, endpoint_of, obstacle_in
+lazy from volgraph.translators.cluster.afr import Afr, Obstacle, Reason, mode_of, weakness
 
 from .text import spec_words
 from .vfs.bricks import same_exports
@@ -33,13 +36,15 @@ from .vfs.bricks import same_exports
 # --- warnings ---------------------------------------------------------------------------------------------------------
 
 
-async def spec_warnings(graph: Graph) -> list[str]:
-    """Return what `check` and `reload` warn of."""
+async def spec_warnings(graph: Graph, name: str = "") -> list[str]:
+    """Return what `check` and `reload` warn of. `name` is the spec's in hints, and by default that of its file."""
     with closing(graph.seams.blocking.alone(1)) as thread:  # a read that hangs must not occupy a thread of the bricks
         secrets = await thread.run(
             lambda: [*_exposed_secrets(graph.top), *_mismatched_files(graph), *_expiring_files(graph)]
         )
-    return [*graph.warnings, *_name_clashes(graph), *secrets, *same_exports(graph), *await _unknown_hosts(graph)]
+    convert = ("volgraph", "convert", SPEC)  # a node that is being linked does not know the spec's name
+    linked = [each.replace(UNNAMED.line(convert), spec_words(graph, name).line(convert)) for each in graph.warnings]
+    return [*linked, *_name_clashes(graph), *secrets, *same_exports(graph), *await _unknown_hosts(graph)]
 
 
 def _mismatched_files(graph: Graph) -> list[str]:
@@ -88,32 +93,78 @@ def _name_clashes(graph: Graph) -> Iterator[str]:
                 yield f"the built-in type {name} hides {reference} of an installed package: rename that type"
 
 
-def nesting_warnings(graph: Graph, others: Iterable[Graph]) -> Iterator[str]:
-    """Yield a warning for each mirror under the blame rules above strict ones that other specs export.
+# --- several specs ----------------------------------------------------------------------------------------------------
 
-    A spec does not name the host that runs it, so an export is recognized by its port and its name.
+
+class Export(NamedTuple):
+    graph: Graph
+    node: Translator
+
+
+def exports_behind(graph: Graph, others: Iterable[Graph]) -> dict[Translator, list[Export]]:
+    """Return what the clients of a graph reach in other specs. A client is left out if that is unknown.
+
+    A spec does not name the host that runs it, so a server is recognized by its port and the names of its exports.
+    Several specs may match. Then all count, unless one has clients of its own, and so could match at any depth.
     """
-    exports = {
-        (server.address.rpartition(":")[2], export.name)
+    clients = defaultdict[str, list[Translator]](list)
+    for node in graph.nodes:
+        if node.served_volume:
+            clients[node.served_volume[0]].append(node)
+    servers = [
+        (other, server.address.rpartition(":")[2], {each.name: each for each in children_first(node)})
         for other in others
         for node, server in find_all(other.nodes, Listening).items()
-        for export in children_first(node)
-        if any(map(_is_strict, children_first(export)))
-    }
-    clients = {
-        node
-        for node in graph.nodes
-        if node.served_volume and (node.served_volume[0].rpartition(":")[2], _export(node)) in exports
+    ]
+    found = {}
+    for address, nodes in clients.items():
+        port, names = address.rpartition(":")[2], set(map(_export, nodes))
+        matches = [(other, exported) for other, at, exported in servers if at == port and names <= exported.keys()]
+        for node in nodes:
+            exports = [Export(other, exported[_export(node)]) for other, exported in matches]
+            are_local = not any(each.remote for export in exports for each in children_first(export.node))
+            if len(exports) == 1 or (exports and are_local):
+                found[node] = exports
+    return found
+
+
+def served_obstacle(mirror: Afr, exports: Mapping[Translator, Sequence[Export]]) -> Obstacle | None:
+    """Return why a mirror cannot be strict over what its servers export, or None."""
+    for replica in mirror.children:
+        if any(obstacle_in(each.node) for each in exports.get(endpoint_of(replica), ())):
+            return Obstacle(Reason.FOREIGN, replica.name)
+    return None
+
+
+def nesting_warnings(graph: Graph, others: Iterable[Graph], name: str = "") -> Iterator[str]:
+    """Yield a warning for each mirror that is weaker than it seems, given what the servers of other specs export."""
+    exports = exports_behind(graph, others)
+    over_strict = {
+        client
+        for client, behind in exports.items()
+        if any(_is_strict(node) for export in behind for node in children_first(export.node))
     }
     for mirror in mirrors_in(graph.nodes):  # the lowest first
-        below = [node for node in children_first(mirror) if node in clients]
-        clients.difference_update(below)
-        if below and not _is_strict(mirror):
+        below = [node for node in children_first(mirror) if node in over_strict]
+        over_strict.difference_update(below)
+        if isinstance(mirror, Afr) and mirror.is_strict:
+            if obstacle := served_obstacle(mirror, exports):
+                yield downgrade_warning(mirror, obstacle, spec_words(graph, name))
+        elif below and not (isinstance(mirror, Afr) and mode_of(mirror, mirror.mode.obstacle, True).is_guarded):
             names = ", ".join(node.name for node in below)
             yield (
                 f"volume {mirror.name}: it lacks the guarantees of the strict mirrors behind {names}, and can read"
                 " stale data or lose writes; in a new volume, list all leaves in one strict mirror"
             )
+
+
+def downgrade_warning(mirror: Afr, obstacle: Obstacle, spec: SpecWords) -> str:
+    """Return the warning for a mirror whose spec is strict, and whose bricks cannot be."""
+    problem = weakness("it", obstacle)
+    fact = problem.message
+    if not mirror.mode.may_fall_back:
+        fact = f"option strict-writes keeps it from opening; without that, {fact}"
+    return f"volume {mirror.name}: {one_line(fact, problem.remedies, spec)}"
 
 
 def _is_strict(node: Translator) -> bool:

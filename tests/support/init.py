@@ -7,6 +7,7 @@ from pathlib import Path
 
 import volgraph
 from tests.support.commands import command
+from volgraph.translators import Afr
 
 FILES = {"letter": "dear", "trip/beach.jpg": "sand"}
 
@@ -37,6 +38,12 @@ def refused(*argv, status=1):
     assert (done.returncode, done.stdout) == (status, ""), done.stderr
     assert snapshot() == before
     return done.stderr
+
+
+def strict_mirrors(spec):
+    """Open a volume, and return the names of the mirrors that follow the strict protocol."""
+    with volgraph.open_sync(spec) as volume:
+        return sorted(mirror.name for mirror in volume.graph.find(Afr) if mirror.is_strict)
 
 
 def remote(*directories):

@@ -28,7 +28,7 @@ from volgraph.translators.storage.changelog import AFR_PREFIX, ARBITER_MARKER
 
 from ..admin.dry_run import as_dry_run
 from ..opening import graph_of, started
-from .init_specs import IDLE, STRICT, Member, Specs
+from .init_specs import IDLE, NAMESPACE_SUFFIX, Member, Specs
 
 log = get_logger()
 
@@ -127,16 +127,19 @@ async def _entries(node: Translator, gfid: Gfid) -> list[Loc]:
 
 
 async def with_namespace(bricks: Sequence[Brick], specs: Specs, wait: float) -> Sequence[Brick]:
-    """Add the namespace that `init` has created beside the spec, under any name, unless one is among the `bricks`."""
+    """Add the namespace that `init` has created beside the spec, under any name, or beside the `bricks`."""
     pools = [label for brick in bricks for label in brick.labels.values() if label.is_pool]
-    if not pools or any(label.own == NAMESPACE_ID for label in pools):
+    if not pools:
         return bricks
     beside, ids = os.path.dirname(specs.namespace.directory), {label.own for label in pools}
-    paths = [os.path.join(beside, name) for name in sorted(os.listdir(beside)) if name.endswith(".namespace")]
-    candidates = list[Brick]()
-    for path in paths:
+    names = [] if NAMESPACE_ID in ids else [name for name in os.listdir(beside) if name.endswith(NAMESPACE_SUFFIX)]
+    places = [attrs.evolve(specs.namespace, directory=os.path.join(beside, name)) for name in sorted(names)]
+    members = {each.directory: each for each in (*places, *(brick.member.namespace for brick in bricks))}
+    given, candidates = {brick.member.directory for brick in bricks}, list[Brick]()
+    ids -= {NAMESPACE_ID}
+    for member in (each for each in members.values() if each.directory not in given):
         try:
-            candidates += await read_bricks([attrs.evolve(specs.namespace, directory=path)], wait)
+            candidates += await read_bricks([member], wait)
         except OSError as error:
             if error.errno not in (errno.EBUSY, errno.EACCES):  # it is another pool's, as these disks could be read
                 raise
@@ -163,7 +166,9 @@ class Import:
         """The recorded children that no member matches."""
         self.others = list(others)
         """The members without labels, except for those that replace a missing one."""
-        self.is_pool = self.has_mirror = self.is_strict = self.needs_namespace = False
+        self.strict_mirrors, self.blame_mirrors = list[str](), list[str]()
+        """The names of the mirrors, by the mode that their bricks store."""
+        self.is_pool = self.needs_namespace = False
         self._specs, self._bricks, self._merge = specs, bricks, merge
         if not any(brick.labels for brick in bricks):  # the first release did not label the disks of a pool
             for brick in bricks:
@@ -176,6 +181,10 @@ class Import:
             self.gaps["the members are part of a distributed or GlusterFS volume"] = [
                 Remedy("add its other subvolumes and its cluster/distribute, or fetch its spec from GlusterFS")
             ]
+
+    @property
+    def has_mirror(self) -> bool:
+        return bool(self.strict_mirrors or self.blame_mirrors)
 
     @property
     def has_trash(self) -> bool:
@@ -224,7 +233,9 @@ class Import:
             self.gaps[f"several servers had a cluster named {name}"] = [Remedy("give each a server spec of its own")]
         self._clusters.add(name)
         self.is_pool |= label.is_pool
-        self.has_mirror |= not label.is_pool
+        if not label.is_pool:
+            is_strict = any(each.is_strict for each in _labels_of(name, bricks).values())
+            (self.strict_mirrors if is_strict else self.blame_mirrors).append(name)
         settled = {**above, **dict.fromkeys(_former_names(name, bricks), label), name: label}
         recorded = [*zip(label.ids, label.names, strict=True)] or [(id, "") for id in groups]
         children = [
@@ -233,19 +244,29 @@ class Import:
         ]
         if not label.is_pool:
             is_inner = any(not each.is_pool for each in above.values())
-            options = self._mirror_options(name, label, bricks) | ({"quorum-type": "auto"} if is_inner else {})
+            asked = self._specs.site_options if is_inner else self._specs.mirror_options
+            options = {**asked, **self._mirror_options(name, label, bricks)}
             return self._specs.main.add("", name, "cluster/afr", options, *children)
         if NAMESPACE_ID in groups:
             namespace = self._subtree(groups[NAMESPACE_ID], "namespace", settled, cipher)
         else:
             self._require_one_pool(bricks)
-            self.needs_namespace, namespace = True, self._leaf(self._specs.namespace, "namespace")
+            self.needs_namespace, namespace = True, self._new_namespace(next(iter(groups.values())))
         return self._specs.main.add("", name, "cluster/unify", {"namespace": namespace}, *children)
 
+    def _new_namespace(self, first_disk: Sequence[Brick]) -> str:
+        """Add a namespace in place of a lost one. It is mirrored like the pool's first disk, if that is local."""
+        if len(first_disk) == 1 or any(brick.member.host for brick in first_disk):
+            self._specs.namespaces = [self._specs.namespace]
+            return self._leaf(self._specs.namespace, "namespace")
+        self._specs.namespaces = [brick.member.namespace for brick in first_disk]
+        replicas = [self._leaf(member, member.name) for member in self._specs.namespaces]
+        return self._specs.main.add("", self._unique("namespace"), "cluster/afr", self._specs.mirror_options, *replicas)
+
     def _mirror_options(self, name: str, label: Label, bricks: Sequence[Brick]) -> dict[str, str]:
-        if any(each.is_strict for each in _labels_of(name, bricks).values()):
-            self.is_strict = True
-            return STRICT | self._specs.mirror_options
+        """Return the options that the bricks record. Their mode needs none, since a plain mirror opens in either."""
+        if name in self.strict_mirrors:
+            return {}
         if "" in label.names and any(brick.blamed or brick.has_arbiters for brick in bricks):
             self.gaps[f"{name} has pending counters, but has not recorded the names of its replicas"] = [
                 Remedy("give the replicas their former names, or a stale one will count as current"),
@@ -270,11 +291,12 @@ class Import:
     def _leaf(self, member: Member, name: str) -> str:
         member = attrs.evolve(member, name=self._unique(name))
         if not member.host:
-            return self._specs.brick(self._specs.main, member, IDLE if self.is_pool else {})
+            return self._specs.brick(self._specs.main, member, IDLE if self.is_pool and not self.has_mirror else {})
         self.gaps[f"{member.name} is on a server"] = [
             Remedy(f"fill in the password of {member.name}, and compare its other options, from the server's spec")
         ]
-        return self._specs.client(self._specs.main, member.relay or member, member.name, PLACEHOLDER.lstrip("/"))
+        server = member.relay if member.relay and self.strict_mirrors else member
+        return self._specs.client(self._specs.main, server, member.name, PLACEHOLDER.lstrip("/"))
 
     def _missing(self, name: str, cluster: str) -> str:
         """Add a recorded child that no brick matches. A member without labels may be its server or its new disk."""

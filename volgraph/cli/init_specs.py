@@ -7,7 +7,7 @@ import re
 import secrets
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import chain, pairwise
+from itertools import batched, chain, pairwise
 
 import attrs
 from attrs import define, field, frozen
@@ -25,7 +25,10 @@ from .common import UsageError
 REMOTE = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9][A-Za-z0-9._-]*)(?::([0-9]{1,5}))?:(/(?!/).*)", re.DOTALL)
 RESERVED_NAME = re.compile(r"mirror|pool|pair\d+|namespace|server|trash|offsite|remote|dirty|above|")
 """The names of the other nodes, and those that would collide with afr's own changelog keys."""
+RESERVED_IN_POOL = re.compile(r"mirror\d+|.*-namespace")
+"""The further names that a pool of mirrors needs."""
 NAME_CHARS_MAX = 32
+NAMESPACE_SUFFIX = ".namespace"
 
 
 @frozen
@@ -42,6 +45,11 @@ class Member:
 
     def __str__(self) -> str:
         return f"{self.host}:{self.directory}" if self.host else self.directory
+
+    @property
+    def namespace(self) -> Member:
+        """The replica of a mirrored namespace that is beside this member, and shares its server."""
+        return attrs.evolve(self, directory=self.directory + NAMESPACE_SUFFIX, name=f"{self.name}-namespace")
 
     @property
     def ip(self) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
@@ -95,7 +103,7 @@ def operand(path: str) -> str:
     return f"./{path}" if path.startswith("-") or _names_host(path) else path
 
 
-def with_names(members: Sequence[Member]) -> list[Member]:
+def with_names(members: Sequence[Member], in_pool_of_mirrors: bool = False) -> list[Member]:
     """Name the members by their hosts or by the last path component in which all differ, or else by number."""
 
     def candidates(member: Member) -> list[str]:
@@ -104,7 +112,8 @@ def with_names(members: Sequence[Member]) -> list[Member]:
         return [re.sub(r"[^A-Za-z0-9_]+", "-", word)[:NAME_CHARS_MAX].strip("-") for word in words]
 
     def is_usable(names: Sequence[str]) -> bool:
-        return len(set(names)) == len(names) and not any(map(RESERVED_NAME.fullmatch, names))
+        reserved = [RESERVED_NAME, RESERVED_IN_POOL] if in_pool_of_mirrors else [RESERVED_NAME]
+        return len(set(names)) == len(names) and not any(each.fullmatch(name) for each in reserved for name in names)
 
     numbered = tuple(f"disk{number}" for number in range(1, len(members) + 1))
     names = next(filter(is_usable, zip(*map(candidates, members), strict=False)), numbered)
@@ -146,7 +155,7 @@ def with_relays(members: Sequence[Member]) -> list[Member]:
     hosts, sites = list(by_host.values()), list[list[Member]]()
     for count in range(min(SITES_MIN, len(hosts)), len(hosts) + 1):
         sites = _divided(hosts, count)
-        if all(is_minority(site, members) for site in sites):
+        if all(2 * len(site) < len(members) for site in sites):
             break
     relays = {member: first for first, *others in sites for member in others}
     return [attrs.evolve(member, relay=relays.get(member)) for member in members]
@@ -158,13 +167,9 @@ def _divided(hosts: Sequence[Sequence[Member]], count: int) -> list[list[Member]
     return [list(chain(*hosts[start:end])) for start, end in pairwise([*starts, len(hosts)])]
 
 
-def sites_of(members: Sequence[Member]) -> list[list[Member]]:
+def _sites_of(members: Sequence[Member]) -> list[list[Member]]:
     """Return each member that the client reaches directly, followed by those that it relays."""
     return [[first, *(each for each in members if each.relay == first)] for first in members if first.relay is None]
-
-
-def is_minority(site: Sequence[Member], members: Sequence[Member]) -> bool:
-    return 2 * len(site) < len(members)
 
 
 # --- specs ------------------------------------------------------------------------------------------------------------
@@ -173,9 +178,11 @@ USER = "volgraph"
 PASSWORD_BYTES = 16
 IDLE = {"health-check-interval": "0"}
 """The options of a pool's bricks, which let idle disks spin down."""
-STRICT = {"strict-writes": "on"}
+STRICT, BLAME = frozendict({"strict-writes": "on"}), frozendict({"strict-writes": "off"})
 NO_EXPIRY = {"keep": "36500d"}
 """For an existing trash or off-site copy. The default could remove versions that the lost spec kept."""
+MIRROR_COMMENT = "Every file is on every replica. Change files through the volume, never in the directories above."
+NAMESPACE_COMMENT = "The directory tree of the pool. If it is lost, `volgraph adopt` rebuilds it."
 PRIVATE = "It contains a password, so keep it private. The connection is not encrypted unless you add TLS."
 
 
@@ -230,7 +237,9 @@ class Specs:
 
     def __init__(self, path: str, mirror_options: Mapping[str, str] | None = None) -> None:
         self.mirror_options = dict(mirror_options or {})
-        """The options that the command line asks for in the top mirror."""
+        """The options that the command line asks for: `STRICT`, `BLAME` or none."""
+        self.namespaces: list[Member] = []
+        """The new directories of a pool's namespace."""
         self.main = SpecFile(path, "Written by `volgraph init`. Do not rename the volumes: the bricks record names.")
         self.servers: list[SpecFile] = []
         """In the order in which to start them."""
@@ -240,24 +249,42 @@ class Specs:
     @property
     def namespace(self) -> Member:
         """The namespace of a pool. It is not on one of the disks, so that listing a directory wakes none of them."""
-        return Member(os.path.join(self._directory, f"{self._stem}.namespace"), name="namespace")
+        return Member(os.path.join(self._directory, self._stem + NAMESPACE_SUFFIX), name="namespace")
 
     def mirror(self, members: Sequence[Member]) -> str:
         """Add a mirror of all members. If some have a relay, it is a strict tree."""
-        for first, *relayed in sites_of(members):
+        for first, *relayed in _sites_of(members):
             self.attach(self.main, first, relayed=relayed)
         return self._top_mirror([member.name for member in members])
 
     def pool(self, members: Sequence[Member]) -> str:
         require_local_bricks("the local namespace of a pool")
         disks = [self.attach(self.main, member, IDLE) for member in members]
-        comment = "The directory tree of the pool. If it is lost, `volgraph adopt` rebuilds it."
-        namespace = self.brick(self.main, self.namespace, IDLE, comment)
+        self.namespaces = [self.namespace]
+        namespace = self.brick(self.main, self.namespace, IDLE, NAMESPACE_COMMENT)
         comment = "Each file is on one disk. With health-check-interval 0, idle disks can spin down."
         return self.main.add(comment, "pool", "cluster/unify", {"namespace": namespace}, *disks)
 
+    def pool_of_mirrors(self, members: Sequence[Member], replicas: int) -> str:
+        """Add a pool whose disks are mirrors of consecutive members. Its namespace is mirrored beside the first."""
+        self.namespaces = [member.namespace for member in members[:replicas]]
+        mirrors = []
+        for number, group in enumerate(batched(members, replicas, strict=True), 1):
+            names = [self.attach(self.main, member, with_namespace=number == 1) for member in group]
+            mirrors.append(self._top_mirror(names, f"mirror{number}"))
+        namespace = self._top_mirror([each.name for each in self.namespaces], "namespace", NAMESPACE_COMMENT)
+        return self.main.add("Each file is on one mirror.", "pool", "cluster/unify", {"namespace": namespace}, *mirrors)
+
     def tree(self, members: Sequence[Member]) -> str:
+        """Add a tree of relays, if a member has one. Otherwise add a mirror of pairs."""
+        if any(member.relay for member in members):
+            return self.mirror(members)
         return self._top_mirror([self._pair(f"pair{n}", pair) for n, pair in enumerate(_pairs(members), 1)])
+
+    @property
+    def site_options(self) -> Mapping[str, str]:
+        """The options of an inner mirror. Unless it opts out, the mirror above decides its rules."""
+        return BLAME | {"quorum-type": "auto"} if self.mirror_options == BLAME else {}
 
     def offsite(self, child: str, target: Member | str, has_history: bool = False) -> str:
         options = {"url": target} if isinstance(target, str) else {"target": self.attach(self.main, target)}
@@ -269,12 +296,14 @@ class Specs:
         options = {**NO_EXPIRY, "max-size": "100%"} if has_items else {}
         return self.main.add(comment, "trash", "features/trash", options, child)
 
-    def _top_mirror(self, children: Sequence[str]) -> str:
-        comment = "Every file is on every replica. Change files through the volume, never in the directories above."
-        return self.main.add(comment, "mirror", "cluster/afr", self.mirror_options, *children)
+    def _top_mirror(self, children: Sequence[str], name: str = "mirror", comment: str = MIRROR_COMMENT) -> str:
+        return self.main.add(comment, name, "cluster/afr", self.mirror_options, *children)
 
     def _pair(self, name: str, members: Sequence[Member]) -> str:
-        """Add an inner mirror. It runs on the server of its first member if that can reach the others."""
+        """Add an inner mirror. Under the blame rules it runs on its first member's server, if that reaches the rest."""
+        if self.mirror_options != BLAME:
+            comment = "A site. The leaves of all sites run as one strict mirror."
+            return self.main.add(comment, name, "cluster/afr", {}, *[self.attach(self.main, each) for each in members])
         first, *others = members
         reaches_others = first.is_loopback or not any(each.is_loopback for each in others)
         is_served = all(each.host for each in members) and reaches_others
@@ -282,20 +311,27 @@ class Specs:
         replicas = [self.brick(file, first, {}) if is_served else self.attach(file, first)]
         replicas += [self.attach(file, member) for member in others]
         comment = "One replica of the top mirror. It stops without a quorum, so it cannot split."
-        file.add(comment, name, "cluster/afr", {"quorum-type": "auto"}, *replicas)
+        file.add(comment, name, "cluster/afr", self.site_options, *replicas)
         file.has_mirror = True
         if is_served:
             self._export(file, first, [name], self.main)
         return name
 
     def attach(
-        self, file: SpecFile, member: Member, options: Mapping[str, str] | None = None, relayed: Sequence[Member] = ()
+        self,
+        file: SpecFile,
+        member: Member,
+        options: Mapping[str, str] | None = None,
+        relayed: Sequence[Member] = (),
+        with_namespace: bool = False,
     ) -> str:
         """Add a member to a spec: its brick, or a client of its server. That server also exports the `relayed` ones."""
+        server = self.server_file(member) if member.host else file
+        bricks = [member, member.namespace] if with_namespace else [member]
+        exports = [self.brick(server, each, options or {}) for each in bricks]
         if not member.host:
-            return self.brick(file, member, options or {})
-        server = self.server_file(member)
-        exports = [self.brick(server, member, options or {}), *(self.attach(server, each) for each in relayed)]
+            return member.name
+        exports += [self.attach(server, each) for each in relayed]
         self._export(server, member, exports, file)
         return member.name
 

@@ -34,6 +34,8 @@ from .common import (
 from .pages import default_of, facts_of, page, summary_of
 lazy from ..daemon.reloads import expiry_in_runners
 lazy from ..spec_checks import nesting_warnings, spec_warnings
+lazy from .stored_mode import stored_obstacles, stored_warnings
+lazy from .tolerance import Stored, tolerance
 
 FORMATS = ("tree", "mermaid", "dot", "json", "vol", "yaml")
 SPEC_HELP = "a spec file, or gluster://HOST[:PORT]/ID"
@@ -45,7 +47,9 @@ def register(commands: Any) -> None:
         commands,
         "check",
         "Each error is printed with file, line and column, and a hint. Bricks that overlap, or are on a file system"
-        " that cannot hold one, are errors too. The exit status is 1 if there are errors; warnings do not count.",
+        " that cannot hold one, are errors too. The exit status is 1 if there are errors; warnings do not count."
+        " For a stack with a mirror, the command also prints which failures it outlives. To include what is behind"
+        " its servers, name their specs too.",
     )
     check_parser.add_argument("specs", nargs="+", metavar="SPEC", help=SPEC_HELP)
     check_parser.set_defaults(run=lambda args: run(check, args))
@@ -69,7 +73,7 @@ def register(commands: Any) -> None:
 
 
 async def check(args: argparse.Namespace) -> int:
-    status, graphs = 0, dict[str, Graph]()
+    status, graphs, stored = 0, dict[str, Graph](), dict[str, Stored]()
     for spec in args.specs:
         try:
             graph = graphs[spec] = await linked(args, spec, serve=True)
@@ -81,19 +85,25 @@ async def check(args: argparse.Namespace) -> int:
             complain(error)
             status = 1
             continue
-        for warning in (*await spec_warnings(graph), *await _outdated_certificates(graph, spec)):
+        stored[spec] = await stored_obstacles(graph)
+        warnings = [*await spec_warnings(graph, spec), *stored_warnings(graph, stored[spec], spec)]
+        for warning in (*warnings, *await _outdated_certificates(graph, spec)):
             print(f"{spec}: warning: {warning}", file=sys.stderr)
         if unusable := list(_unusable_bricks(graph)):
             print(_located(await read(args, spec), unusable), file=sys.stderr)
             status = 1
+            del stored[spec]
             continue
         if bricks_of(graph) and not host.IS_LINUX:
             print(f"{spec}: warning: its local bricks require Linux; check their directories there", file=sys.stderr)
         count = len(graph.nodes)
         print(f"{spec}: ok, {count} volume{'' if count == 1 else 's'}, top {graph.top.name}")
     for spec, graph in graphs.items():
-        for warning in nesting_warnings(graph, (other for other in graphs.values() if other is not graph)):
+        others = [other for other in graphs.values() if other is not graph]
+        for warning in nesting_warnings(graph, others, spec):
             print(f"{spec}: warning: {warning}", file=sys.stderr)
+        if spec in stored and (outlives := tolerance(graph, others, stored[spec])):
+            print(f"{spec}: {outlives}")
     return status
 
 

@@ -12,7 +12,8 @@ Neither protocol imports the other, and the mirror imports neither.
 from volgraph.graph.healing import HealItem, HealReport
 
 from .afr import Afr
-from .mirror.mode import STRICT_REPLICAS_MIN
+from .mirror.mode import STRICT_REPLICAS_MIN, Obstacle, Reason, is_cluster, mode_of, obstacle_on, weakness
+from .mirror.quorum import Quorum, quorum_of
 from .mirror.scan import blamed_replicas
 from .mirror.superblock import mirror_labels
 lazy from .conversion import HEAL_FIRST, Converter, have_equal_roots, inner_mirrors, leaves_of, mirrors_of_bricks
@@ -24,10 +25,18 @@ __all__ = [
     "Converter",
     "HealItem",
     "HealReport",
+    "Obstacle",
+    "Quorum",
+    "Reason",
     "blamed_replicas",
     "have_equal_roots",
     "inner_mirrors",
+    "is_cluster",
     "leaves_of",
     "mirror_labels",
     "mirrors_of_bricks",
+    "mode_of",
+    "obstacle_on",
+    "quorum_of",
+    "weakness",
 ]

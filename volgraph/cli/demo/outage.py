@@ -56,9 +56,9 @@ def _reserved_port() -> socket.socket:
 
 
 async def _create_mirror(directory: Path, servers: Mapping[str, Server]) -> None:
-    step("Create the recommended mirror on three servers, which stores every change on a majority")
+    step("Create a mirror on three servers, which stores every change on a majority")
     members = [f"{HOST}:{server.port}:$PWD/{name}" for name, server in servers.items()]
-    await _run(directory, f"init --recommended mirror.vol {' '.join(members)}")
+    await _run(directory, f"init mirror.vol {' '.join(members)}")
     for name, server in servers.items():
         (directory / name).mkdir(exist_ok=True)
         await _spawn(server)

@@ -39,7 +39,8 @@ TOP = "n"
 """The client's mirror. The children of a node `x` are `x1` and `x2`."""
 LEVELS = [[TOP + "".join(digits) for digits in product("12", repeat=depth)] for depth in (1, 2, 3)]
 LEAVES = LEVELS[-1]
-VICTIM = "n1"
+VICTIM = "n2"
+"""A pair in a tree continues without its second replica, but not without its first."""
 
 ABOUT = """\
 The client replicates to two servers. Each of them replicates to two more, and so on, down to eight bricks:
@@ -205,5 +206,5 @@ class TreeDemo:
         self._verdicts.check(f"all {len(LEAVES)} bricks are identical", found)
 
     def _differences(self, leaf: str) -> list[str]:
-        """Compare a brick with the last one, which is never offline."""
-        return differences(self._directory / leaf, self._directory / LEAVES[-1])
+        """Compare a brick with the first one, which is never offline."""
+        return differences(self._directory / leaf, self._directory / LEAVES[0])

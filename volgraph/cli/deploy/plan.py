@@ -20,7 +20,7 @@ from volgraph.volspec import load
 from volgraph.volspec.reading import YAML_SUFFIXES
 
 from ..common import UsageError
-from ..init_specs import REMOTE, Member, SpecFile, Specs, parse_member, with_ports
+from ..init_specs import BLAME, REMOTE, STRICT, Member, Node, SpecFile, Specs, parse_member, with_ports
 
 AUTHORITY, CLIENT = "ca", "client"
 """The stems of their .pem and .key files. `CLIENT` is also the name in its certificate."""
@@ -108,7 +108,7 @@ def make_plan(specs: Specs, mount: str | None, is_new: bool) -> Plan:
     for file in (specs.main, *specs.servers):
         add_tls(file)
     _check(plan)
-    plan.choices += _choose_rules(plan)
+    plan.choices += dict.fromkeys(text for mirror in _top_mirrors(specs.main) for text in _choose_rules(plan, mirror))
     plan.warnings += _warnings(plan)
     return plan
 
@@ -155,24 +155,33 @@ def _check(plan: Plan) -> None:
         raise UsageError(f"the other hosts cannot reach {host}", "write this machine's name or address")
 
 
-def _choose_rules(plan: Plan) -> Iterator[str]:
-    """Set the options of the top mirror, and yield an explanation of each choice."""
-    main = plan.specs.main
-    if not (mirrors := main.of_type(*MIRRORS)):
-        return
-    options, count = mirrors[-1].options, len(mirrors[-1].children)
+def _top_mirrors(main: SpecFile) -> list[Node]:
+    """Return the mirrors that are not the sites of another: one, or those of a pool."""
+    mirrors = main.of_type(*MIRRORS)
+    sites = {child for mirror in mirrors for child in mirror.children}
+    return [mirror for mirror in mirrors if mirror.name not in sites]
+
+
+def _replica_count(main: SpecFile, mirror: Node) -> int:
+    """Count the replicas of a mirror, and those of its sites in their place, unless it has opted out."""
+    sites = {} if BLAME.items() <= mirror.options.items() else {each.name: each for each in main.of_type(*MIRRORS)}
+    return sum(_replica_count(main, sites[name]) if name in sites else 1 for name in mirror.children)
+
+
+def _choose_rules(plan: Plan, mirror: Node) -> Iterator[str]:
+    """Set the options of a top mirror, and yield an explanation of each choice. No derived option is written."""
+    main, options = plan.specs.main, mirror.options
+    count = _replica_count(main, mirror)
+    is_tree = any(file.has_mirror for file in (main, *plan.specs.servers))
     if not plan.is_new:
         yield "the existing mirror keeps its rules"
-    elif any(file.has_mirror for file in (main, *plan.specs.servers)):
-        yield "a tree keeps the default rules"
-    elif bricks_in(main):
-        yield "a mirror with a local member keeps its rules"
+    elif BLAME.items() <= options.items():
+        yield "strict-writes off: the blame rules, as GlusterFS follows them; reads may be stale"
     elif count >= STRICT_REPLICAS_MIN:
-        options.update({"strict-writes": "on", "strict-reads": "on", "laggard-timeout": "2"})
-        yield "strict-writes, strict-reads: every acknowledged change is on a majority, and no stale replica is read"
+        options.update(STRICT)
+        yield "strict-writes on: every acknowledged change is on a majority, and no stale replica is read"
         yield "a mount caches: a file that is already open may lag behind other clients, unless it is locked"
-        yield f"laggard-timeout {options['laggard-timeout']}: calls continue without a server that stops replying"
-    elif count > 1:
+    if plan.is_new and count == 2 and not is_tree and not bricks_in(main):
         options.update(PAIR_RULES)
         yield "wait-for-peer: after a restart, a server serves alone only if it was the last one online"
     wait = options.setdefault("quorum-wait", str(QUORUM_WAIT_SECONDS))
@@ -181,11 +190,11 @@ def _choose_rules(plan: Plan) -> Iterator[str]:
 
 def _warnings(plan: Plan) -> Iterator[str]:
     main = plan.specs.main
-    for mirror in main.of_type(*MIRRORS)[-1:]:
-        if len(mirror.children) == 2 and mirror.options.get("quorum-type", "none") == "none":
-            yield "with two replicas, a network partition can still cause split-brain; three prevent that"
+    mirrors = _top_mirrors(main)
+    if any(_replica_count(main, each) == 2 and each.options.get("quorum-type", "none") == "none" for each in mirrors):
+        yield "with two replicas, a network partition can still cause split-brain; three prevent that"
     for host, count in Counter(member.host for member in plan.replicas).items():
-        if count > 1:
+        if count > 1 and len(mirrors) < 2:  # in a pool, a host usually has a brick of each mirror
             yield f"{host} has {count} bricks, which go offline together"
     if bricks_in(main):
         yield "the volume has a local member, so this machine must be its only client"

@@ -20,7 +20,7 @@ from volgraph.graph.status import Remedy, refusal
 from volgraph.graph.status.text import counted, sh_quoted
 from volgraph.opening import PORT, graph_of
 from volgraph.text import quoted
-from volgraph.translators.cluster.afr import STRICT_REPLICAS_MIN
+from volgraph.translators.cluster.afr import STRICT_REPLICAS_MIN, Afr
 from volgraph.volspec import Spec, load, parse
 
 from ..common import UsageError, report
@@ -109,9 +109,12 @@ class Deployment:
         return {name: _directory_of(spec, name) for name in replicas_of(mirror_of(spec))}
 
     @property
-    def is_strict(self) -> bool:
+    def mirror(self) -> Afr:
+        """The mirror of the clients' spec. Without `strict-writes on`, only its bricks know whether it is strict."""
         spec = self.spec
-        return bool(getattr(graph_of(spec, serve=False).node(mirror_of(spec).name.text), "strict_writes", False))
+        mirror = graph_of(spec, serve=False).node(mirror_of(spec).name.text)
+        assert isinstance(mirror, Afr)
+        return mirror
 
     def require_flat(self) -> None:
         """Raise EINVAL unless the clients reach each replica of their mirror directly."""
@@ -207,7 +210,7 @@ def grow(root: Path, texts: Sequence[str], authority: Authority, days: int) -> N
         name, options = _client_of(deployment, member)
         added[name] = options
     old = [directory for name, directory in before.items() if name not in added]
-    if is_strict := deployment.is_strict:
+    if is_strict := deployment.mirror.is_strict:
         _require_majority(len(old), len(added))
     deployment.edit_specs(added, ())
     deployment.add_keepers()
@@ -272,14 +275,14 @@ def already_a_server(member: Member) -> OSError:
 def shrink(root: Path, names: Sequence[str]) -> None:
     deployment, names = Deployment.read(root), list(dict.fromkeys(names))
     deployment.require_flat()
-    if not deployment.is_strict:
+    if not (mode := deployment.mirror.mode).is_strict:
         remedy = Remedy("remove the replica from the specs yourself, install them, and then run volgraph forget")
-        raise refusal(errno.EINVAL, "--shrink needs a mirror with strict-writes", remedy)
+        raise refusal(errno.EINVAL, "--shrink needs a strict mirror", remedy)
     before = deployment.replicas
     removed = {name: _take_server(deployment, name) for name in names}
     remaining = [directory for name, directory in before.items() if name not in names]
     if len(remaining) < STRICT_REPLICAS_MIN:
-        fact = f"{len(remaining)} replicas would remain, and strict-writes needs {STRICT_REPLICAS_MIN}"
+        fact = f"{len(remaining)} replicas would remain, and a strict mirror needs {STRICT_REPLICAS_MIN}"
         raise UsageError(fact, "first add a server with --grow")
     _require_majority(len(remaining), len(names))
     deployment.edit_specs({}, names)
@@ -295,6 +298,8 @@ def shrink(root: Path, names: Sequence[str]) -> None:
     deployment.summarize()
     _warn_of_tolerance("from the last stop until all clients have the new spec", len(remaining), len(names))
     print("\nCheck that the replicas that remain are online and healed:", deployment.on_client("status"), sep="\n")
+    if mode.may_fall_back:
+        print("\nIf that reports the blame rules, first convert the mirror as it says.")
     print("\nThen run these in order, and stop if one fails. Skip only the command for a server that is dead:")
     for name, bundle in removed.items():
         names_of_units = [unit.removesuffix(".service") for unit in (*bundle.clients, *bundle.servers)]
