@@ -208,15 +208,16 @@ def validated_stack(replicate: Replicate, copies: int) -> Translator:
     return top
 
 
-def fall_back(top: Translator) -> list[str]:
-    """Give each mirror the guarded rules if bricks that were stored under the blame rules would. Return their names.
+def opt_out(top: Translator) -> list[str]:
+    """Set `strict-writes off` on each mirror that would be strict or guarded without asking. Return their names.
 
-    The strict protocol needs an event loop, so a sweep tests the other mode that a mirror without options can have.
+    Both modes need an event loop: the guarded rules heal in the middle of a call. The stack must not have started.
     """
     names, todo = list[str](), [top]
     while todo:
         node = todo.pop()
-        if isinstance(node, Afr) and node.mode.may_fall_back:
+        if isinstance(node, Afr) and (node.mode.may_fall_back or node.mode.is_guarded):
+            node.strict_writes = False
             node._use_blame_rules(Obstacle(Reason.STORED))
             names.append(node.name)
         todo += node.below
@@ -403,7 +404,7 @@ class Bench:
     def _client(self, reached: Collection[int]) -> Translator:
         """Return a new replicator that can reach only the given children."""
         top = made_by(self._replicate, _links(self._stores, reached))
-        fall_back(top)
+        opt_out(top)
         for mirror in find_all(children_first(top), SelfHealing).values():
             mirror.disable_auto_heal()  # it needs a loop; the sweep heals after inspecting the bricks
         return top

@@ -25,7 +25,7 @@ from .. import _options
 from .._common import CheckFailed, replay_call
 from ..replicators import AFR_INVARIANTS, Replicators, with_left_out
 from ..runtime.loop import outside_loop
-from .harness import Bench, BlackBoxBench, Replicate, Unsupported, fall_back, validated_stack
+from .harness import Bench, BlackBoxBench, Replicate, Unsupported, opt_out, validated_stack
 from .injection import (
     LATE,
     OK,
@@ -167,7 +167,7 @@ BLACK_BOX_FATES: Mapping[Phase, Sequence[Fate]] = {
 }
 """The fates for a custom replicator, which may query its replicas during a change, and take a lock repeatedly."""
 WITHOUT_STRICT_READS = tuple(name for name in INVARIANTS if name != "monotonic-reads")
-NOT_STRICT = "it needs an event loop, so {} ran under the guarded blame rules: use check_consistency too"
+OPTED_OUT = "they need an event loop, so {} ran with strict-writes off: use check_consistency too"
 AFTER_HEAL = ("no-stale-reads", "sound-blame", "differences-recorded", "heal-converges")
 STORAGE_INVARIANTS = ("acked-writes-kept", "sound-blame")
 """The invariants that compare what a brick stores with what was written."""
@@ -313,9 +313,8 @@ def check_faults(
     After each schedule the bricks are read, healed and compared. Raise `CheckFailed` with the violating schedule that
     has the fewest faults. A replicator other than afr is judged only by what clients read.
 
-    The strict protocol needs an event loop, which this check lacks. So a mirror without a protocol option runs under
-    the guarded blame rules, as on bricks that were stored so, and `left_out` reports that. `strict_writes=True` raises
-    `ValueError`.
+    Strict and guarded mirrors need an event loop, which this check lacks. So a mirror without a protocol option runs
+    with `strict_writes=False`, and `left_out` reports that. `strict_writes=True` raises `ValueError`.
 
     - `operation` is `WRITEV`, `APPEND` or `CREATE`. By default the first two run in turn.
     - `faults_max` limits the faults per schedule. None means no limit.
@@ -389,7 +388,7 @@ class _Scope:
         """A caller who names one of afr's invariants states that the stack uses afr's format."""
         __tracebackhide__ = True
         top = validated_stack(factory, copies)
-        left_out = {"strict-protocol": NOT_STRICT.format(", ".join(names))} if (names := fall_back(top)) else {}
+        left_out = {"strict-and-guarded-rules": OPTED_OUT.format(", ".join(names))} if (names := opt_out(top)) else {}
         replicators = Replicators.of(top)
         if replicators.only_afr or set(named or ()).intersection(AFR_INVARIANTS):
             return cls(factory, operation, copies, usual if named is None else named, left_out, black_box=False)
