@@ -22,14 +22,14 @@ TREES = {
     "pair": blame_plan("mirror", *map(brick, "ab")),
     "three": blame_plan("mirror", *map(brick, "abc")),
     "strict-reads": blame_plan("mirror", *map(brick, "abc"), strict_reads=True),
-    "strict": afr("mirror", *map(brick, "abc"), strict_reads=True, strict_writes=True),
+    "strict": afr("mirror", *map(brick, "abc"), strict_writes=True, laggard_timeout=0),
     "stragglers": blame_plan("mirror", *map(brick, "abc"), strict_reads=True, laggard_timeout=2),
-    "linearizable": afr("mirror", *map(brick, "abc"), strict_reads=True, strict_writes=True),
+    "linearizable": afr("mirror", *map(brick, "abc"), strict_writes=True, laggard_timeout=0),
     "served": served(blame_plan("mirror", *map(brick, "abc"))),
-    "served-strict": served(afr("mirror", *map(brick, "abc"), strict_reads=True, strict_writes=True)),
+    "served-strict": served(afr("mirror", *map(brick, "abc"), strict_writes=True, laggard_timeout=0)),
     "sites": sites("ab", "cd"),
     "sites-without-quorum": sites("ab", "cd", quorum="none"),
-    "strict-sites": sites("abc", "def", strict_reads=True, strict_writes=True),
+    "strict-sites": sites("abc", "def", strict_writes=True, laggard_timeout=0),
 }
 
 

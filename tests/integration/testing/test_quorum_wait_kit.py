@@ -71,7 +71,7 @@ def interrupted_while_waiting(volume):
 @pytest.mark.parametrize(
     ("block", "mode", "buffering"), [("file", "wb", 0), ("file", "wb", -1), ("file", "wt", -1), ("volume", "wb", -1)]
 )
-@pytest.mark.parametrize("mirror", [Afr, Afr.recommended])
+@pytest.mark.parametrize("mirror", [blame_mirror, Afr])
 def test_failed_cleanup_does_not_replace_ctrl_c(block, mode, buffering, mirror, caplog):
     bricks = [Memory(name) for name in "abc"]
     stack = ExitStack()

@@ -20,8 +20,12 @@ from tests.support.partitions.cluster import Cluster, mirror_spec, volume_block
 from tests.support.paths import ROOT
 from volgraph import SpecError, Translator, testing
 from volgraph.testing.rehearsal import remedies
+from volgraph.testing.rehearsal.deployment import deploy
+from volgraph.testing.rehearsal.stage import Column
+from volgraph.volspec import parse
 
 PAGE = "docs/guide/rehearse.md"
+OPT_OUT = "strict-writes off"
 
 
 def rehearse(spec, *situations, **options):
@@ -50,7 +54,7 @@ def guarantees():
     lines = re.findall(r"^\| (\d \|.*) \|$", page, re.MULTILINE)
     assert len(lines) >= 5
     rows = [line.split(" | ") for line in lines]
-    without_anomalies = ["no", "no", "no", "1"]  # the recommended mirror
+    without_anomalies = ["no", "no", "no", "1"]  # the strict mirror
     return nightly_except(rows, ci=[row for row in rows if row[2:] == without_anomalies])
 
 
@@ -76,10 +80,10 @@ def test_verdicts_match_the_table_of_quorums(row, layout):
 def test_predicted_stall_is_within_20_percent_of_real_servers(tmp_path):
     """Load can only lengthen the real stall, so a measurement that is too long is repeated."""
     ping = 7
-    predicted = rehearse(mirror_spec({"a": 1, "b": 2, "c": 3}, ping=ping), "silent").rows["silent"].stall
+    predicted = rehearse(mirror_spec({"a": 1, "b": 2, "c": 3}, OPT_OUT, ping=ping), "silent").rows["silent"].stall
 
     with Cluster(tmp_path) as cluster:
-        vol = cluster.client(ping=ping)
+        vol = cluster.client(OPT_OUT, ping=ping)
         for _ in range(3):
             cluster.reach(vol, "abc")
             vol.write_bytes("x", b"old")
@@ -163,8 +167,8 @@ def test_option_that_does_not_clear_the_cell_is_not_suggested(monkeypatch):
     [
         (on_disks(2), "in-turn", "conflicts", {"quorum-type": "fixed", "quorum-count": "2"}, ["readable", "writable"]),
         nightly(on_servers(2), "silent", "stall", {"laggard-timeout": "2"}, []),
-        soak(on_disks(3), "unhealed", "lost_writes", {"strict-writes": "on"}, []),
-        soak(on_servers(3), "partition", "stale_reads", {"strict-reads": "on"}, []),
+        soak(on_disks(3, OPT_OUT), "unhealed", "lost_writes", {"strict-writes": "on"}, []),
+        soak(on_servers(3, OPT_OUT), "partition", "stale_reads", {"strict-reads": "on"}, []),
     ],
     ids=["quorum", "laggard", "strict-writes", "strict-reads"],
 )
@@ -172,6 +176,52 @@ def test_remedy_is_reported_with_its_costs(spec, situation, column, options, cos
     finding = rehearse(spec, situation, remedies=True).rows[situation].findings[column]
 
     assert (finding.remedy, finding.costs) == ({"top": options}, costs)
+
+
+def tree(*options):
+    sites = "".join(volume_block(site, "cluster/afr", options, site) for site in ("ab", "cd", "ef"))
+    clients = "".join(client(name, f"{name}.invalid") for name in "abcdef")
+    return clients + sites + volume_block("top", "cluster/afr", options, ["ab", "cd", "ef"])
+
+
+def candidates(spec, column):
+    return [changes for changes, _ in remedies.candidates(deploy(parse(spec), {}, (), ""), column)]
+
+
+@pytest.mark.parametrize(
+    ("spec", "expected"),
+    [
+        (on_servers(3), {"quorum-wait", "ping-timeout"}),
+        (tree(), {"quorum-wait", "ping-timeout"}),
+        (on_servers(3, "replicate *:2"), {"quorum-wait", "ping-timeout", "laggard-timeout"}),
+        (on_disks(3, OPT_OUT), {"strict-reads", "strict-writes", "laggard-timeout"}),
+    ],
+    ids=["strict", "flattened", "guarded", "opted-out"],
+)
+def test_remedies_set_nothing_that_is_derived(spec, expected):
+    tried = (options for column in Column for changes in candidates(spec, column) for options in changes.values())
+
+    assert {key for options in tried for key in options} == expected
+
+
+def test_tree_that_opts_out_is_made_strict_with_its_sites():
+    assert {name: {"strict-writes": "on"} for name in ("ab", "cd", "ef", "top")} in candidates(
+        tree(OPT_OUT), Column.LOST_WRITES
+    )
+
+
+def test_pair_with_a_finding_is_advised_to_add_a_replica():
+    assert re.search(
+        r"(?m)^note: top .* fewer than 3 replicas.* volgraph convert", str(rehearse(on_disks(2), "in-turn"))
+    )
+    assert "note:" not in str(rehearse(on_disks(2), "healthy"))
+
+
+@pytest.mark.parametrize(("options", "is_noted"), [((), True), (["strict-writes on"], False), ([OPT_OUT], False)])
+def test_report_says_that_stored_bricks_may_have_weaker_rules(options, is_noted):
+    notes = rehearse(on_disks(3, *options), "healthy").not_simulated
+
+    assert any("top ran the strict protocol" in note for note in notes) == is_noted
 
 
 def test_lack_of_time_is_reported_and_suggests_nothing():
@@ -318,7 +368,7 @@ def test_example_has_no_finding_without_a_fault(name):
 @pytest.mark.parametrize(
     "arguments",
     [
-        "--strict --trash --offsite far new.yaml a b c",
+        "--trash --offsite far new.yaml a b c",
         soak("--pool new.vol a b"),
         soak("--tree new.vol a b c d e"),
         soak("--tree new.vol a.invalid:/a b.invalid:/b c.invalid:/c d.invalid:/d"),

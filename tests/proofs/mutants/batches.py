@@ -31,7 +31,7 @@ from volgraph.translators.cluster.afr.strict.rules import Action
 async def stale_file():
     """Replica c, which reads prefer, has missed a write to /f."""
     with small_batches():
-        async with strict_volume(strict_reads=True, read_subvolume="c") as s:
+        async with strict_volume(read_subvolume="c") as s:
             await s.vol.write_bytes("/f", b"first")
             await s.cut("c")
             await s.vol.write_bytes("/f", b"second")

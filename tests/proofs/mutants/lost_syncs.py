@@ -77,7 +77,7 @@ LOST_SYNCS = (
     ),
     Mutant(
         "D06",
-        "a default mirror does not track unsynced changes to directories",
+        "the blame rules do not track unsynced changes to directories",
         ignores_entries(dir_write),
         by_scenario(partial(rename_is_lost, strict=False)),
     ),

@@ -86,7 +86,7 @@ PUT = (
     ),
     Mutant(
         "U6",
-        "a default pair accepts a condition",
+        "a pair under the blame rules accepts a condition",
         returning(Upload, "_require_support"),
         by_assertion("acked-writes-kept", put_scenes.partitioned_pair_acknowledges_at_most_one_writer),
     ),

@@ -62,6 +62,10 @@ def pair(name):
     return memory_mirror([f"{name}a", f"{name}b"], name)
 
 
+def pool(name):
+    return Unify(name, [Memory(f"{name}a"), Memory(f"{name}b")], namespace=Memory(f"{name}-names"))
+
+
 CLUSTERS: dict[str, Callable[[], Translator]] = {
     "two-replicas": lambda: Afr("mirror", [Memory("a"), Memory("b")]),
     "three-replicas": lambda: blame_mirror("mirror", [Memory("a"), Memory("b"), Memory("c")]),
@@ -70,6 +74,8 @@ CLUSTERS: dict[str, Callable[[], Translator]] = {
         "mirror", [Memory("a"), Memory("b"), Memory("c")], replicate="*:2"
     ),
     "binary-tree": lambda: blame_mirror("top", [pair("l"), pair("r")]),
+    "flattened-tree": lambda: Afr("top", [Afr(site, map(Memory, site)) for site in ("ab", "cd")]),
+    "guarded-pools": lambda: Afr("top", [pool("l"), pool("r")]),
     "distribute": lambda: Distribute("all", [Memory("a"), Memory("b"), Memory("c")]),
     "distribute-over-mirrors": lambda: Distribute("all", [pair("l"), pair("r")]),
     "unify": lambda: Unify("all", [Memory("a"), Memory("b")], namespace=Memory("names")),

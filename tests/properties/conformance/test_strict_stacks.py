@@ -1,4 +1,4 @@
-"""Mirrors with `strict-writes` keep the contracts, and other translators work above them during rolling outages."""
+"""Strict mirrors keep the contracts, and other translators work above them during rolling outages."""
 
 import tempfile
 from functools import partial
@@ -17,11 +17,9 @@ from volgraph.testing.conformance import contracts
 from volgraph.translators import Memory, Posix
 
 VOLUMES = soak_except(
-    product(
-        ["memory", "xattr", "sidecar", "served"], ["healthy", "degraded", "rolling"], [False, True], ["asyncio", "trio"]
-    ),
-    ci=[("memory", "rolling", True, "trio")],
-    nightly=[("memory", "healthy", False, "asyncio")],
+    product(["memory", "xattr", "sidecar", "served"], ["healthy", "degraded", "rolling"], ["asyncio", "trio"]),
+    ci=[("memory", "rolling", "trio")],
+    nightly=[("memory", "healthy", "asyncio")],
 )
 NOT_WHILE_ROLLING = {
     "unlinked_open_file_supports_every_fd_fop": "a replica that has destroyed the file cannot open it again",
@@ -31,15 +29,15 @@ NOT_WHILE_ROLLING = {
 }
 
 
-@pytest.mark.parametrize(("bricks", "state", "strict_reads", "backend"), VOLUMES)
-def test_strict_mirror_passes_conformance_suite(bricks, state, strict_reads, backend, tmp_path):
+@pytest.mark.parametrize(("bricks", "state", "backend"), VOLUMES)
+def test_strict_mirror_passes_conformance_suite(bricks, state, backend, tmp_path):
     def brick(name):
         if bricks in ("memory", "served"):
             return Memory(name)
         return Posix(name, directory=tempfile.mkdtemp(dir=tmp_path), metadata=bricks)
 
     def volume():
-        return strict_volume([*map(brick, "abc")], state, bricks == "served", strict_reads=strict_reads)
+        return strict_volume([*map(brick, "abc")], state, bricks == "served")
 
     without = NOT_WHILE_ROLLING if state == "rolling" else {}
     if bricks == "served" and state != "healthy":
@@ -64,7 +62,7 @@ async def roll_outages(model):
 @pytest.mark.parametrize(("on_disk", "seed"), [(False, 0), soak(True, 1), *(soak(False, seed) for seed in range(2, 8))])
 @pytest.mark.parametrize("order", soak_except([*KINDS, *DEEPER], ci=["shard", "cipher"]))
 async def test_stack_matches_directory_during_rolling_outages(order, on_disk, seed, tmp_path):
-    stack = StrictStack(order, tmp_path, on_disk, strict_reads=seed % 2 == 0)
+    stack = StrictStack(order, tmp_path, on_disk)
     model = Model(stack, Random(f"{order} {seed}"))
     roll = partial(roll_outages, model)
     with anyio.fail_after(300):

@@ -7,7 +7,6 @@ from tests.support.rules import blame_mirror
 from volgraph.testing import CheckFailed, check_consistency
 from volgraph.testing.simulation import random_scenes, stage
 from volgraph.translators import Afr, Unify
-from volgraph.translators.cluster.afr.mirror.mode import Obstacle, Reason
 
 pytestmark = pytest.mark.usefixtures("no_shrinking")
 
@@ -36,7 +35,7 @@ def mirror_of_pools(sites):
 def stored(sites):
     """Return a flat mirror in the mode that bricks stored under the blame rules select."""
     mirror = flat(sites)
-    mirror._use_blame_rules(Obstacle(Reason.STORED))
+    mirror.assume_stored()
     return mirror
 
 

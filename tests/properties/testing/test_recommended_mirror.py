@@ -66,6 +66,17 @@ def test_sweep_names_the_check_for_strict_writes_in_one_line(name):
         checks()[name]()
 
 
+@pytest.mark.parametrize("name", SWEEPS)
+@pytest.mark.parametrize(("copies", "options"), [(3, {}), (2, {"quorum_type": "auto"})], ids=["strict", "guarded"])
+def test_sweep_runs_plain_mirror_under_blame_rules_and_reports_it(name, copies, options):
+    sweep = partial(getattr(testing, name), copies=copies, faults_max=0)
+
+    plain, opted_out = (sweep(partial(make, "mirror", **options)) for make in (Afr, blame_mirror))
+
+    assert (plain.schedules, plain.acked, opted_out.left_out) == (opted_out.schedules, opted_out.acked, {})
+    assert "mirror ran with strict-writes off" in plain.left_out["strict-and-guarded-rules"]
+
+
 @pytest.mark.parametrize("name", checks())
 def test_check_refuses_stack_that_open_refuses(name):
     with pytest.raises(SpecError, match="favorite-child-policy"):
@@ -73,7 +84,7 @@ def test_check_refuses_stack_that_open_refuses(name):
 
 
 def test_simulation_knows_recommended_node_as_afr():
-    expected = afr("mirror", *BRICKS, strict_writes=True, strict_reads=True, laggard_timeout=2)
+    expected = afr("mirror", *BRICKS, strict_writes=True)
 
     assert node(Afr.recommended, *BRICKS) == expected
 
@@ -107,6 +118,13 @@ def test_position_that_open_refuses_is_left_out(stage):
 
     assert not stats.passed
     assert "strict-writes" in stats.left_out[stage]
+
+
+@pytest.mark.parametrize("stage", ["leg-strict", "served-strict"])
+def test_position_that_would_flatten_the_translator_is_left_out(stage):
+    stats = check_translator(partial(Afr, "pair"), children=2, replay=stage)
+
+    assert "flattens" in stats.left_out[stage]
 
 
 def test_check_in_mirror_refuses_requested_position_that_open_refuses():

@@ -19,14 +19,20 @@ from volgraph.translators import Afr
 
 pytestmark = pytest.mark.usefixtures("no_shrinking")
 recommended = partial(Afr.recommended, "mirror")
+plain = partial(Afr, "mirror")
+blame = partial(blame_mirror, "mirror")
 
 
 def chain_with(transaction=chain.Transaction):
     return partial(chain.Chain, "chain", transaction_class=transaction)
 
 
-def default_over_strict(disks, **options):
+def blame_over_strict(disks, **options):
     return blame_mirror("top", [Afr.recommended(f"site{at}", disks[at : at + 3]) for at in (0, 3, 6)], **options)
+
+
+def plain_tree(disks):
+    return Afr("top", [Afr(f"site{at}", disks[at : at + 2]) for at in (0, 2, 4)])
 
 
 def consistency(factory, copies=3, **arguments):
@@ -60,17 +66,15 @@ def test_default_check_finds_chain_bug(check, bug):
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("check", [consistency, stack])
-@pytest.mark.parametrize(
-    "factory", [recommended, partial(Afr, "mirror"), chain_with()], ids=["recommended", "default", "chain"]
-)
+@pytest.mark.parametrize("factory", [plain, blame, chain_with()], ids=["plain", "blame", "chain"])
 def test_default_check_passes_correct_stack(check, factory):
     assert check(factory) > 200
 
 
 @pytest.mark.parametrize(("strict_reads", "arguments"), [(False, {"examples": 4}), nightly(True, {})])
-def test_search_finds_lost_write_of_default_mirror_over_strict_ones(strict_reads, arguments):
+def test_search_finds_lost_write_of_blame_rules_over_strict_mirrors(strict_reads, arguments):
     with pytest.raises(CheckFailed) as caught:
-        consistency(partial(default_over_strict, strict_reads=strict_reads), copies=9, **arguments)
+        consistency(partial(blame_over_strict, strict_reads=strict_reads), copies=9, **arguments)
 
     assert caught.value.timeline.kind == "unreadable"
     assert consistency(recommended, copies=9, replay=caught.value.replay)
@@ -80,12 +84,15 @@ def test_search_finds_lost_write_of_default_mirror_over_strict_ones(strict_reads
     ("factory", "disks", "expected"),
     [
         (None, "abc", []),
-        (partial(Afr, "mirror"), "abc", []),
+        (blame, "abc", []),
         (recommended, "abc", "abc"),
-        (default_over_strict, "abcdefghi", ["abc", "def", "ghi", *"abcdefghi"]),
+        (plain, "abc", "abc"),
+        (partial(plain, replicate="*:2"), "abc", "abc"),
+        (plain_tree, "abcdef", ["ab", "cd", "ef", *"abcdef"]),
+        (blame_over_strict, "abcdefghi", ["abc", "def", "ghi", *"abcdefghi"]),
     ],
 )
-def test_random_scenes_destroy_one_subtree_and_only_with_strict_writes(factory, disks, expected):
+def test_random_scenes_destroy_one_subtree_and_only_if_strict_or_guarded(factory, disks, expected):
     cast = Subject.of(factory, None if factory else Files, len(disks), 2, ()).cast
     scenes = list(islice(random_scenes(0, cast, Observed()), 1000))
 

@@ -5,7 +5,7 @@ from volgraph.testing import Tree, brick, served
 
 
 def mirror(name: str, *children: Tree) -> Tree:
-    """An afr with the default quorum, which keeps a pair available when either replica is offline."""
+    """An afr under the blame rules. Its quorum keeps a pair available when either replica is offline."""
     return blame_plan(name, *children, quorum="auto" if len(children) > 2 else "none")
 
 

@@ -9,9 +9,10 @@ from tests.support.rules import blame_plan
 from volgraph.testing.simulation.history import Losses, Outage, holds, outages
 from volgraph.testing.simulation.plan import Fault, Go, Tree, afr, brick, unify
 
-TWO = afr("two", brick("a"), brick("b"))
+TWO = blame_plan("two", brick("a"), brick("b"))
 THREE = blame_plan("three", brick("a"), brick("b"), brick("c"))
-NO_QUORUM = afr("ever", brick("a"), brick("b"), quorum="none")
+NO_QUORUM = blame_plan("ever", brick("a"), brick("b"), quorum="none")
+FLATTENED = afr("top", *(afr(site, *map(brick, site)) for site in ("ab", "cd", "ef")))
 
 
 def power_loss(when: float, brick: str) -> Fault:
@@ -47,6 +48,9 @@ def test_holds_requires_quorum_at_every_level(tree: Tree, bricks: str, enough: b
         (THREE, [Fault(0.0, Go.PARTITION, "a"), power_loss(5.0, "b")], 5.0),
         (TWO, [power_loss(5.0, "a")], 5.0),
         (TWO, [power_loss(5.0, "b")], inf),
+        (FLATTENED, [power_loss(5.0, "a")], inf),
+        (FLATTENED, [power_loss(5.0, "b"), power_loss(7.0, "d")], inf),
+        (FLATTENED, [power_loss(5.0, "b"), power_loss(6.0, "d"), power_loss(7.0, "f")], 7.0),
     ],
 )
 def test_change_may_be_undone_once_quorum_loses_it(tree: Tree, faults: Sequence[Fault], undone: float) -> None:

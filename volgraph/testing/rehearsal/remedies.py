@@ -14,8 +14,7 @@ from volgraph.graph import Translator, children_first, link
 from volgraph.graph.admin import mirrors_in
 from volgraph.graph.linking.render import options_set
 from volgraph.graph.options import options_of
-from volgraph.translators.cluster.afr import Afr
-from volgraph.translators.cluster.afr.mirror.mode import STRICT_REPLICAS_MIN
+from volgraph.translators.cluster.afr import STRICT_REPLICAS_MIN, Afr
 from volgraph.volspec import SpecError
 
 from .deployment import Deployment, with_options

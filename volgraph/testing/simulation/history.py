@@ -97,8 +97,11 @@ class Losses:
     tree: Tree
     faults: Sequence[Fault]
     outages: list[Outage] = attrs.field(init=False)
+    _running: Tree = attrs.field(init=False)
+    """The tree as its translators see it."""
 
     def __attrs_post_init__(self) -> None:
+        self._running = self.tree._flattened()._without_sites()
         servers = self.tree.servers()
         self.outages = [
             attrs.evolve(outage, brick=brick)
@@ -116,7 +119,7 @@ class Losses:
         for fault in sorted(self.faults, key=lambda fault: fault.when):
             if (fault.drops_cache if is_write else fault.loses_power) and called <= fault.when < synced:
                 whole.discard(fault.brick)
-                if not holds(self.tree._flattened()._without_sites(), whole):
+                if not holds(self._running, whole):
                     return fault.when
         return math.inf
 

@@ -14,8 +14,7 @@ from volgraph.graph import Graph, ParentUp, ReplyFuture, Seams, Translator, chil
 from volgraph.graph.admin import Healable, SelfHealing, find_all, mirrors_in
 from volgraph.graph.healing import HealReport, HealRequest
 from volgraph.graph.runtime.tasks import Tasks, has_event_loop
-from volgraph.translators.cluster.afr import Afr
-from volgraph.translators.cluster.afr.mirror.mode import Obstacle, Reason
+from volgraph.translators.cluster.afr import Afr, Obstacle, Reason
 from volgraph.translators.storage.memory import Memory, MemoryStore
 
 from .._common import made_by, validate_stack
