@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager, AsyncExitStack, asynccontextmanag
 from attrs import frozen
 
 from volgraph.graph import Graph, Seams, State, Translator
-from volgraph.graph.admin import Listening, Membership, SelfHealing, find_all, members_of
+from volgraph.graph.admin import Listening, Membership, SelfHealing, find_all, members_of, mirrors_in
 from volgraph.graph.host import IS_WINDOWS
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.runtime.tasks import Tasks
@@ -27,7 +27,7 @@ from ..text import SpecWords
 from ..vfs.attr_ops import VolumeAttributes
 from ..vfs.staging import remove_abandoned
 from .events import EventHook, HealReporter, events_sent_to, log_back, log_down, log_lost, log_quarantine, log_up
-from .schedule import ScrubSchedule, follows_advice, healers_of, start_heal_triggers
+from .schedule import ScrubSchedule, follows_advice, once_running, start_heal_triggers
 lazy from .httpd import HttpServer
 lazy from .web import GraphSource, HealthPage
 
@@ -42,7 +42,7 @@ async def log_state_changes(graph: Graph, spec: SpecWords, changed: Callable[[],
     down, quarantined = dict[Translator, set[Remedy]](), dict[Translator, set[str]]()
     lost = dict[Translator, set[str]]()
     while True:
-        mirrors = list(healers_of(graph))  # when a cluster changes, its mirrors are replaced
+        mirrors = list(mirrors_in(graph.nodes))  # when a cluster changes, its mirrors are replaced
         for mirror in mirrors:
             before = quarantined.get(mirror, set())
             if quarantines(mirror).keys() - before:
@@ -212,7 +212,7 @@ async def kept(graph: Graph, plan: Plan, monitor: Monitor | None = None) -> Asyn
 
 def _start_tasks(graph: Graph, plan: Plan, manager: ServiceManager, monitor: Monitor) -> HealReporter:
     """Start the tasks that belong to the nodes of a graph."""
-    healers = healers_of(graph)
+    healers = start_heal_triggers(graph)
     heals = _start_reports(graph, plan.spec, healers, monitor)
     graph.tasks.start_daemon(_keep(graph, plan, manager, healers, heals))
     return heals
@@ -243,8 +243,6 @@ async def _keep(
     async def clean_up() -> None:
         await remove_abandoned(VolumeAttributes(graph))
 
-    for healer in healers.values():
-        graph.tasks.start_daemon(healer.watch())
     await graph.heard_from_all(plan.wait)
     manager.ready()
     for cluster in find_all(graph.nodes, Membership).values():
@@ -252,12 +250,13 @@ async def _keep(
     for item in unhealable(graph):
         log.warning("%s", item.reason)
     for node, healer in healers.items():
-        if not healer.auto_heal:
+        if not healer.auto_heal and node in graph.nodes:
             log.warning("%s does not heal automatically: its option self-heal-daemon is off", node.name)
         if plan.verify_every is not None or follows_advice(node, healer):
             afterwards = clean_up if node is [*healers][-1] else None  # it covers the whole volume
             every = math.inf if plan.verify_every is None else plan.verify_every
-            graph.tasks.start_daemon(ScrubSchedule(node, healer, every, plan.rate, afterwards).run())
+            schedule = ScrubSchedule(node, healer, every, plan.rate, afterwards)
+            graph.tasks.start_daemon(once_running(graph, node, schedule.run))
     await heals.log_conflict_copies()
     await log_state_changes(graph, plan.spec, lambda: manager.status(_status(graph, healers)))
 

@@ -18,6 +18,7 @@ from attrs import define, field
 from volgraph.graph import ROOT_LOC, Call, Flock, Graph, LockCommand, LockType, State, Translator, children_first
 from volgraph.graph.admin import Diagnosable, Healable, HealListener, SelfHealing, find_all, members_of, mirrors_in
 from volgraph.graph.features import features_of
+from volgraph.graph.graph import written_nodes
 from volgraph.graph.healing import HealHistory, HealReport, HealRequest
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.status import Code
@@ -234,18 +235,28 @@ POLL_SECONDS = 5.0
 
 
 def healers_of(graph: Graph) -> dict[Translator, SelfHealing]:
-    """Return a healer for each mirror: its own, or a `PollingHealer`."""
+    """Return a healer for each mirror: its own, or a `PollingHealer`.
+
+    This includes the sites of a flattened tree, which start to run if their bricks turn out to be stored as a tree.
+    """
     return {
         node: mirror if isinstance(mirror, SelfHealing) else PollingHealer(node, mirror)
-        for node, mirror in mirrors_in(graph.nodes).items()
+        for node, mirror in mirrors_in(written_nodes(graph.top)).items()
     }
+
+
+async def once_running(graph: Graph, mirror: Translator, task: Callable[[], Awaitable[None]]) -> None:
+    """Run a task of a mirror from `healers_of`. That of a site waits until the site runs, which may be never."""
+    while mirror not in graph.nodes:
+        await graph.next_change()
+    await task()
 
 
 def start_heal_triggers(graph: Graph) -> dict[Translator, SelfHealing]:
     """Have every mirror look for pending heals, for as long as the graph is open. Return their healers."""
     healers = healers_of(graph)
-    for healer in healers.values():
-        graph.tasks.start_daemon(healer.watch())
+    for node, healer in healers.items():
+        graph.tasks.start_daemon(once_running(graph, node, healer.watch))
     return healers
 
 

@@ -111,8 +111,8 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
         self.afr.self_heal_daemon = False
 
     def subscribe(self, listener: HealListener) -> Callable[[], None]:
-        self.afr.healer.listeners.append(listener)
-        return partial(self.afr.healer.listeners.remove, listener)
+        self.afr.heal_listeners.append(listener)
+        return partial(self.afr.heal_listeners.remove, listener)
 
     async def watch(self) -> None:
         await HealTrigger(self.afr).run()
@@ -225,7 +225,7 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
     # --- Handover and EagerLocking -----------------------------------------------------------------------------------
 
     def stale_replicas(self) -> Mapping[str, Sequence[str]]:
-        return self.afr.stale_replicas
+        return self.afr.stale_replicas if self.afr.is_started else {}
 
     def inherit_stale_replicas(self, stale: Mapping[str, Collection[str]]) -> None:
         self.afr.inherit_stale_replicas(stale)

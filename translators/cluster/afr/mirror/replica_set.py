@@ -24,7 +24,7 @@ from volgraph.graph import (
     Translator,
     children_first,
 )
-from volgraph.graph.admin import Checkable, find_all
+from volgraph.graph.admin import Checkable, HealListener, find_all
 from volgraph.graph.features import features_of
 from volgraph.graph.graph import own_nodes, reached_only_through
 from volgraph.graph.healing import HealReport
@@ -118,7 +118,7 @@ class ReadChoice:
 
 
 class EagerLocks(Protocol):
-    """The locks that this client keeps between changes: open transactions, or the holds of `strict-writes`."""
+    """The locks that this client keeps between changes: open transactions, or the holds of a strict mirror."""
 
     @property
     def domain(self) -> str: ...
@@ -192,6 +192,8 @@ class ReplicaSet(AfrSettings):
     choice: ReadChoice = attrs.field(init=False, repr=False)
     eager_locks: EagerLocks = attrs.field(init=False, repr=False)
     healer: Healer = attrs.field(init=False, repr=False)
+    heal_listeners: list[HealListener] = attrs.field(init=False, factory=list, repr=False)
+    """They may subscribe before the start, and outlive a fallback, which replaces the healer."""
     heal_log: DecisionRecorder = attrs.field(init=False, repr=False)
     changed: Callable[[], None] = attrs.field(init=False, repr=False)
     """Must be called after each change, to schedule a new generation number."""

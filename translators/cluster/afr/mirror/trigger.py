@@ -55,7 +55,7 @@ class HealTrigger:
     """The pending objects that have triggered a heal, by its time. Healed ones are dropped: their counters are new."""
 
     def __attrs_post_init__(self) -> None:
-        self.afr.healer.listeners.append(self._on_heal)
+        self.afr.heal_listeners.append(self._on_heal)
 
     def _on_heal(self, gfid: Gfid | None, compared: bool, report: HealReport) -> None:
         looked_at = self._left if gfid is None else {gfid}

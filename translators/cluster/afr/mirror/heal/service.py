@@ -23,6 +23,7 @@ from volgraph.graph import (
     children_first,
     healing,
 )
+from volgraph.graph.admin import HealListener
 from volgraph.graph.healing import HealItem, HealReport
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.translators.common.gfid_set import GfidSet
@@ -90,7 +91,6 @@ TURN_POLL_SECONDS = 4.0
 """The longest pause of a background healer between two attempts to get the turn."""
 
 
-type Listener = Callable[[Gfid | None, bool, HealReport], object]
 """A callback for finished heals.
 
 It receives the healed object (None for a volume-wide heal), whether objects without changelog counters were compared
@@ -118,7 +118,7 @@ class HealService(ABC):
     afr: ReplicaSet
     trouble: str = field(init=False, default="")
     """A message about the error of the last volume-wide heal."""
-    listeners: list[Listener] = field(init=False, factory=list)
+    listeners: list[HealListener] = field(init=False)
     """Called after every heal, including background heals."""
     after_accept: list[HealReport] | None = field(init=False, default=None)
     """Reports of the heals since the operator accepted a replica.
@@ -140,6 +140,7 @@ class HealService(ABC):
     _has_waited: bool = field(init=False, default=False)
 
     def __attrs_post_init__(self) -> None:
+        self.listeners = self.afr.heal_listeners
         self.faults = Faults(self.afr.name)
         self.turns = HealTurns(self.afr)
         self._began = self.afr.seams.clock.monotonic()
