@@ -17,9 +17,11 @@ from attrs import define, field
 
 from volgraph.graph import Call, Gfid, Graph, Loc, Translator, children_first, host
 from volgraph.graph.admin import Healable, find_all
+from volgraph.graph.graph import written_nodes
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.status import Remedy
 from volgraph.graph.status.text import with_remedies
+from volgraph.translators.storage.strict_mode import ModeUser
 from volgraph.volspec.reading import YAML_SUFFIXES
 lazy from volgraph.translators.cluster.distribute import link_file_target
 
@@ -65,8 +67,11 @@ log = get_logger()
 
 def mirrors_above(graph: Graph, copy: str) -> list[Healable]:
     """Return the mirrors above a replica that can flag an incomplete file."""
-    above = [node for node in graph.nodes if any(each.name == copy for each in children_first(node)[:-1])]
-    return [mirror for mirror in find_all(above, Healable).values() if mirror.partial_file_key()]
+    return [mirror for mirror in find_all(_above(graph, copy), Healable).values() if mirror.partial_file_key()]
+
+
+def _above(graph: Graph, name: str) -> list[Translator]:
+    return [node for node in children_first(graph.top) if any(each.name == name for each in children_first(node)[:-1])]
 
 
 @define
@@ -247,21 +252,26 @@ async def _require_copy(args: argparse.Namespace, source: VolumePath | str, targ
             f"{target}: --copy cannot write to the same volume", "copy to a local path first, then into the volume"
         )
     graph = one_volume(await linked(args, source.spec), source.spec)
-    if all(node.name != args.copy for node in graph.nodes):
+    # The mirrors do not start, so the mode of their bricks is unknown. Each mode has its own flag for a partial file.
+    stored = one_volume(await linked(args, source.spec), source.spec)
+    for node in reversed(written_nodes(stored.top)):
+        if isinstance(node, ModeUser):
+            node.assume_stored()
+    if not _above(stored, args.copy) and args.copy != stored.top.name:
         known = ", ".join(children_of_mirrors(graph)) or "none"
         raise UsageError(
             f"{source.spec} has no replica '{args.copy}' (it has: {known})",
             "read a replica behind a server on that machine, with the server's spec",
         )
-    if passed := _readers_above(graph, args.copy):
+    if passed := _readers_above(stored, args.copy):
         how = f"warning: {args.copy} is read as stored, bypassing {' and '.join(passed)} above it"
         report(how)
-    return mirrors_above(graph, args.copy)
+    return mirrors_above(graph, args.copy) + mirrors_above(stored, args.copy)
 
 
 def _readers_above(graph: Graph, copy: str) -> list[str]:
     """Return the nodes above a replica that may transform the data read, such as a cipher."""
-    above = [node for node in graph.nodes if any(each.name == copy for each in children_first(node)[:-1])]
+    above = _above(graph, copy)
     # Clusters only choose the child to read from.
     clusters = [node for node in find_all(above, Healable) if node.children_allowed != (1, 1)]
     return [node.name for node in above if node not in clusters and type(node).readv is not Translator.readv]
