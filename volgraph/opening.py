@@ -5,7 +5,7 @@ import math
 import os
 import re
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, asynccontextmanager, suppress
 from functools import partial, wraps
 from types import TracebackType
 from typing import NoReturn
@@ -15,7 +15,7 @@ from volgraph.graph.graph import Origin
 from volgraph.graph.link import check, used_nodes
 from volgraph.graph.logs import get_logger, warn_lines
 from volgraph.graph.options import option_warnings
-from volgraph.graph.status.diagnosis import absences, not_up
+from volgraph.graph.status.diagnosis import absences, diagnose, not_up
 from volgraph.graph.status.text import lines
 from volgraph.volspec import Dialect, Params, Spec, SpecError, load, parse
 from volgraph.volspec.reading import SCHEME as SCHEME
@@ -27,6 +27,7 @@ from .text import spec_words
 from .vfs.bricks import bricks_of
 from .vfs.portal import loop_options as loop_options
 from .volume import Volume
+lazy from .admin.membership import refuse_site
 lazy from .reloading import ReloadableGraph
 lazy from .sharing.acquire import enter_or_attach
 
@@ -277,9 +278,19 @@ async def started(graph: Graph, wait: float, brief: bool = False) -> AsyncIterat
     warn_of_options(graph)  # first, because such an option may be why the volume stays down
     async with entered(graph, wait, brief) as running:
         if running.top.state is not State.UP:
+            await _refuse_flattened_site(running)
             raise not_up(running.top, wait, spec_words(running))
         await warn_of_missing_replicas(running)
         yield running
+
+
+async def _refuse_flattened_site(graph: Graph) -> None:
+    """Raise EINVAL if the top is a site whose bricks list the whole tree. Its own hint is to forget the others."""
+    origin = graph.origin
+    if origin is not None and any(problem.code == "resized" for problem in diagnose(graph.top)):
+        with suppress(SpecError):
+            whole = await graph.seams.blocking.run(origin.link, origin.spec, origin.spec.top)
+            refuse_site(whole.nodes, graph.top.name)
 
 
 @asynccontextmanager

@@ -29,6 +29,7 @@ from volgraph.graph.admin import Checkable, Following, Healable, SelfHealing, fi
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.graph import written_nodes
 from volgraph.graph.healing import (
+    SOURCE,
     HealCode,
     HealItem,
     HealReport,
@@ -44,6 +45,7 @@ from volgraph.graph.walk import fill_heal_paths, fill_paths, listing
 from ..errors import StrPath
 from ..vfs.attr_ops import VolumeAttributes
 from ..vfs.resolver import as_bytes, components
+from .membership import refuse_site
 from .pools import prepare_heal
 from .report import (
     annotated,
@@ -75,6 +77,8 @@ def parse_resolution(graph: Graph, rule: str | None, discard: bool = False) -> R
     if not mirrors:
         raise OSError(errno.EINVAL, "there is nothing to resolve: the volume has no mirror")
     children = sorted({child.name for node in mirrors for child in node.children})
+    if rule.startswith(SOURCE):
+        refuse_site(mirrors, rule.removeprefix(SOURCE))
     resolution = Resolution.parse(rule, children, discard)
     if not resolution.decides:
         raise invalid_rule(rule, children)

@@ -2,7 +2,7 @@
 
 import errno
 import os
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from functools import partial
 
 from volgraph.graph import Graph, Translator, children_first, host
@@ -17,6 +17,7 @@ from volgraph.graph.admin import (
     mirrors_in,
 )
 from volgraph.graph.errors import errno_of
+from volgraph.graph.graph import sites_of, written_children, written_nodes
 from volgraph.graph.healing import HealReport
 from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.runtime.mounts import types_by_mount_point
@@ -35,7 +36,8 @@ REPEAT = Remedy("check the other disks with volgraph status, and repeat this com
 
 
 def children_of_mirrors(graph: Graph) -> list[str]:
-    return sorted({child.name for node in mirrors_in(graph.nodes) for child in node.children})
+    """Include the sites of a tree: before the start, it is unknown whether they will run."""
+    return sorted({child.name for node in mirrors_in(written_nodes(graph.top)) for child in written_children(node)})
 
 
 def children_of_pools(graph: Graph) -> list[str]:
@@ -54,6 +56,16 @@ def _parents_of(graph: Graph, name: str) -> list[Membership]:
 
 def _children(graph: Graph) -> set[str]:
     return {child.name for node in find_all(graph.nodes, Membership) for child in node.children}
+
+
+def refuse_site(nodes: Iterable[Translator], name: str) -> None:
+    """Raise EINVAL if `name` is a site of a flattened tree. The spec has it, but only its leaves are replicas."""
+    for mirror in nodes:
+        for site in sites_of(mirror):
+            if site.name == name:
+                leaves = ", ".join(leaf.name for leaf in children_first(site) if leaf in mirror.children)
+                fact = f"'{name}' is a site of {mirror.name}, which runs as one strict mirror of all leaves"
+                raise refusal(errno.EINVAL, fact, Remedy(f"use one of its leaves: {leaves}"))
 
 
 def _unknown(name: str, known: Collection[str]) -> OSError:
@@ -90,6 +102,7 @@ async def accept(graph: Graph, name: str, join: bool = False, anyway: bool = Tru
             return HealReport()
     parents = _parents_of(graph, name)
     if not parents:
+        refuse_site(graph.nodes, name)
         await _refuse_if_behind_server(graph, name, "accept")
         raise _unknown(name, _children(graph))
     if not anyway:
@@ -129,6 +142,7 @@ async def forget(graph: Graph, name: str, anyway: bool = True) -> Remaining:
     known = {node: await retried(cluster.known_members) for node, cluster in clusters.items()}
     owners = [node for node in clusters if name in known[node]]
     if not owners:
+        refuse_site(graph.nodes, name)
         await _refuse_if_behind_server(graph, name, "forget")
         raise _unknown(name, set[str]().union(*known.values()))
     # A pool also remembers a disk that has since become a replica of a mirror. Only one of them is meant.
@@ -176,6 +190,7 @@ async def eject(graph: Graph, name: str, undo: bool = False) -> list[str]:
     """See `Admin.eject`."""
     parents = _parents_of(graph, name)
     if not parents:
+        refuse_site(graph.nodes, name)
         raise _unknown(name, _children(graph))
     leaves = [leaf for leaf in children_first(graph.node(name)) if not leaf.below]
     disks = find_all(leaves, LocalDisk).values()
