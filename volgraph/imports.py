@@ -21,8 +21,8 @@ EVERYTHING = ("volgraph.", "traceback.")  # `traceback` formats the errors that 
 REPLICATION = ("volgraph.translators.cluster.",)
 UNNEEDED = ("testing",)
 """Names that stay lazy: no open volume needs the kit."""
-PROTOCOLS = ("DefaultProtocol", "StrictProtocol")
-"""These stay lazy too if only `REPLICATION` is resolved. A mirror that is up has resolved the one that it follows."""
+BOTH_PROTOCOLS = frozenset(("volgraph.translators.cluster.afr", "volgraph.translators.cluster.afr.afr"))
+"""`REPLICATION` omits these modules, which would load both. A mirror that is up has loaded the one that it follows."""
 
 _visited = {"volgraph.translators"}
 """The modules that are skipped from now on. Resolving `volgraph.translators` would load every translator."""
@@ -30,12 +30,13 @@ _visited = {"volgraph.translators"}
 
 def resolve_lazy_imports(prefixes: tuple[str, ...] = EVERYTHING) -> None:
     """Resolve the lazy imports of all modules in or below some packages, including the modules that this loads."""
-    while due := [name for name in sorted(sys.modules.copy().keys() - _visited) if f"{name}.".startswith(prefixes)]:
+    omitted = BOTH_PROTOCOLS if prefixes == REPLICATION else frozenset[str]()
+    while due := sorted(name for name in sys.modules.copy().keys() - _visited - omitted if _is_in(name, prefixes)):
         _visited.update(due)
         for name in due:
             if not name.startswith("volgraph.testing"):  # the kit would load trio and fsspec
                 with suppress(ImportError):  # another thread has just failed to import it
-                    _resolve(import_module(name), prefixes)  # waits if another thread is still importing it
+                    _resolve(import_module(name))  # waits if another thread is still importing it
 
 
 def resolve_imports_at_risk() -> None:
@@ -50,10 +51,13 @@ def resolve_imports_at_risk() -> None:
         resolve_lazy_imports(REPLICATION)
 
 
-def _resolve(module: ModuleType, prefixes: tuple[str, ...]) -> None:
+def _is_in(module: str, prefixes: tuple[str, ...]) -> bool:
+    return f"{module}.".startswith(prefixes)
+
+
+def _resolve(module: ModuleType) -> None:
     # trio is slow to import, and only an application that has imported it runs on it.
-    unneeded: tuple[str, ...] = UNNEEDED if "trio" in sys.modules else (*UNNEEDED, "trio")
-    unneeded += PROTOCOLS if prefixes == REPLICATION else ()
+    unneeded = UNNEEDED if "trio" in sys.modules else (*UNNEEDED, "trio")
     for name, value in vars(module).copy().items():
         if type(value) is LazyImportType and name not in unneeded:
             # The code that uses the name reports a missing extra, a module of another system, or a dead mount.

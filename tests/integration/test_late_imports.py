@@ -74,6 +74,25 @@ def test_code_on_root_file_system_resolves_only_replication(tmp_path, is_on_root
     assert python(program, tmp_path) == f"True {not is_on_root}\n"
 
 
+@pytest.mark.parametrize(("replicas", "package"), [("ab", "default"), ("abc", "strict")])
+def test_mirror_imports_only_its_protocol_until_everything_is_resolved(tmp_path, replicas, package):
+    program = f"""if True:
+        import sys, volgraph.imports
+        from volgraph.translators import Afr, Memory
+        def print_protocols():
+            afr = "volgraph.translators.cluster.afr."
+            print(*(each for each in ("default", "strict") if afr + each in sys.modules))
+        volgraph.imports._is_on_root = lambda path: True
+        with volgraph.open_sync(Afr("m", [*map(Memory, {replicas!r})])) as vol:
+            vol.write_bytes("/f", b"data")
+            print_protocols()
+            volgraph.imports.resolve_lazy_imports()
+            print_protocols()
+    """
+
+    assert python(program, tmp_path) == f"{package}\ndefault strict\n"
+
+
 @pytest.mark.parametrize(
     ("path", "expected"), [("/", True), ("/no/such.zip", True), ("/proc", False), ("/proc/no/such", False), ("", False)]
 )

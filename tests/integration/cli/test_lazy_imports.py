@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 import volgraph
+from tests.support.gluster.volfiles import volume
 from tests.support.mirrors import mirror_volfile
 
 LS = """
@@ -45,8 +46,8 @@ def loaded(tmp_path_factory: pytest.TempPathFactory) -> set[str]:
     (directory / "m.vol").write_text(mirror_volfile(directory / "a", directory / "b"))
     for name in "ab":
         (directory / name).mkdir()
-    with volgraph.open_sync(directory / "m.vol") as volume:
-        volume.write_bytes("/f", b"")  # an empty root makes ls look for an empty replica
+    with volgraph.open_sync(directory / "m.vol") as vol:
+        vol.write_bytes("/f", b"")  # an empty root makes ls look for an empty replica
     listed, status, *modules = python(LS, directory)
     assert (listed, status) == ("f", "0")
     return set(modules)
@@ -59,6 +60,19 @@ def test_ls_of_a_mirror_loads_the_mirror_and_its_bricks(loaded: set[str]) -> Non
 @pytest.mark.parametrize("name", NOT_NEEDED)
 def test_ls_does_not_import_unneeded_module(name: str, loaded: set[str]) -> None:
     assert [module for module in loaded if module == name or module.startswith(f"{name}.")] == []
+
+
+def test_ls_of_a_strict_mirror_does_not_import_the_blame_rules(tmp_path: Path) -> None:
+    bricks = "".join(volume(name, "storage/posix", {"directory": name}) for name in "abc")
+    (tmp_path / "m.vol").write_text(bricks + volume("mirror", "cluster/afr", {}, *"abc"))
+    for name in "abc":
+        (tmp_path / name).mkdir()
+    with volgraph.open_sync(tmp_path / "m.vol") as vol:
+        vol.write_bytes("/f", b"")
+    modules = python(LS, tmp_path)
+
+    assert "volgraph.translators.cluster.afr.strict" in modules
+    assert "volgraph.translators.cluster.afr.default" not in modules
 
 
 def test_importing_volgraph_loads_no_graph(tmp_path: Path) -> None:
