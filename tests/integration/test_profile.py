@@ -72,7 +72,9 @@ def delayed(name, seconds, fops=()):
 
 
 async def open_mirror(tree, bricks, kind=DEFAULT, **options):
-    await tree.open(kind.of([await tree.serve(brick) for brick in bricks], **options))
+    await tree.open(
+        kind.of([await tree.serve(brick) for brick in bricks], strict_writes=kind.is_recommended, **options)
+    )
     await anyio.sleep(10)
     return tree.vol
 
@@ -91,7 +93,7 @@ async def test_counts_equal_those_of_trace(mirror_kind, served):
     async with empty_tree() as tree:
         bricks = [traced(Memory(name)) for name in "abc"]
         replicas = [traced(await tree.serve(brick)) for brick in bricks] if served else bricks
-        top = traced(mirror_kind.of(replicas))
+        top = traced(mirror_kind.of(replicas, strict_writes=mirror_kind.is_recommended))
         await tree.open(top)
         await anyio.sleep(10)
         for trace in (top, *replicas, *bricks):
@@ -363,7 +365,7 @@ async def test_lock_contention_makes_no_replica_slow(mirror_kind):
     async with empty_tree() as tree:
         first = await open_mirror(tree, [delayed(name, 0.3, "writev,mkdir") for name in "abc"], mirror_kind)
         await put(first, "/f")
-        await tree.open(mirror_kind.of(map(tree.client, "abc")), "second")
+        await tree.open(mirror_kind.of(map(tree.client, "abc"), strict_writes=mirror_kind.is_recommended), "second")
         with first.profile() as one, tree.vol.profile() as other:
             async with anyio.create_task_group() as group:
                 group.start_soon(contend, first)

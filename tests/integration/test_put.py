@@ -1,7 +1,6 @@
 """`put` on real directories, sockets and server processes."""
 
 import errno
-import re
 import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -13,8 +12,10 @@ import pytest
 
 import volgraph
 from tests.support.cases import nightly
+from tests.support.gluster.volfiles import volume
 from tests.support.kit.plugins import Store
 from tests.support.put_scenes import PATH, append, check_replacement, read
+from tests.support.rules import BLAME
 from tests.support.scenarios.serving import served_mirror
 from tests.support.stack_matrix import CLUSTERS, KINDS, Stack
 from tests.support.waiting import wait_until
@@ -70,7 +71,7 @@ async def test_concurrent_unconditional_puts_all_succeed(stack, order, tmp_path)
 
 def test_reload_during_the_upload_does_not_drop_the_condition(tmp_path):
     def source():
-        spec.write_text(re.sub("strict-reads .*", "strict-reads off", spec.read_text()))
+        spec.write_text(spec.read_text() + volume("outer", "cluster/afr", BLAME, "mirror"))  # it checks no condition
         vol.reconfigure(volgraph.load(spec))
         yield b"data"
 

@@ -35,8 +35,8 @@ def client_specs(port):
         return clients(names, offline) + volume("m", "cluster/afr", names, *options)
 
     return {
-        "m": mirror("abc") + volume("trash", "features/trash", "m"),
-        "without-c": mirror("abc", "c"),
+        "m": mirror("abc", "", "strict-writes off") + volume("trash", "features/trash", "m"),
+        "without-c": mirror("abc", "c", "strict-writes off"),
         "strict": mirror("abc", "", "strict-writes on"),
         "pair": mirror("xy"),
         "only-x": mirror("xy", "y"),

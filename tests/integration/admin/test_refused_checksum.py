@@ -24,7 +24,7 @@ def test_scrub_reads_replicas_that_refuse_rchecksum(refusing, tmp_path, mirror_k
         brick = Posix(name, directory=tmp_path / name)
         return FaultInjector(f"{name}-filter", [brick], decide=refuse_rchecksum) if name in refusing else brick
 
-    with volgraph.open_sync(mirror_kind.of([*map(replica, "abc")])) as vol:
+    with volgraph.open_sync(mirror_kind.of([*map(replica, "abc")], strict_writes=mirror_kind.is_recommended)) as vol:
         vol.write_bytes("/file", b"data")
         assert vol.heal(verify=True).clean
         stored = tmp_path / "a" / "file"
@@ -43,7 +43,9 @@ def test_scrub_reads_replicas_that_refuse_rchecksum(refusing, tmp_path, mirror_k
 @pytest.mark.virtual_time
 async def test_heal_updates_replica_that_refuses_rchecksum(mirror_kind):
     stale = FaultInjector("filter", [Memory("c")], decide=refuse_rchecksum)
-    async with volgraph.open(mirror_kind.of([Memory("a"), Memory("b"), stale], self_heal_daemon=False)) as vol:
+    replicas = [Memory("a"), Memory("b"), stale]
+    mirror = mirror_kind.of(replicas, strict_writes=mirror_kind.is_recommended, self_heal_daemon=False)
+    async with volgraph.open(mirror) as vol:
         await vol.write_bytes("/file", b"old")
         stale.go_down()
         await vol.write_bytes("/file", b"new")

@@ -132,7 +132,7 @@ def test_scrub_lists_every_conflicting_path(run: Runner, tmp_path: Path) -> None
 
 
 def test_heal_lists_the_entries_it_removes(run: Runner, tmp_path: Path) -> None:
-    """Only the default rules forecast and list removals."""
+    """Only the blame rules forecast and list removals."""
     put(tmp_path, {"2020/01/x": "x", "2020/01/y": "y", "new": "new"})
     assert run("cp", "-r", "2020", "new", "m.vol:/")[0] == 0
     (tmp_path / "b").rename(tmp_path / "away")

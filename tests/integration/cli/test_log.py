@@ -19,7 +19,7 @@ from volgraph.graph.logs import get_logger, warn_lines
 HOSTILE_NAME = "/old\nINFO forged\x1b[2J"
 
 
-@pytest.fixture(params=[(), ("--recommended",)], ids=["default", "recommended"])
+@pytest.fixture(params=[("--glusterfs-rules",), ()], ids=["blame", "strict"])
 def stale_replica(request, tmp_path, monkeypatch):
     """A mirror whose replica c has missed a write, a removal and a creation."""
     monkeypatch.chdir(tmp_path)
@@ -83,7 +83,7 @@ def full_pipe():
         yield reader, writer
 
 
-@pytest.mark.parametrize("stale_replica", [()], indirect=True, ids=["default"])
+@pytest.mark.parametrize("stale_replica", [("--glusterfs-rules",)], indirect=True, ids=["blame"])
 def test_keeper_heals_and_stops_although_stderr_is_full(stale_replica, full_pipe):
     with subprocess.Popen([*VOLGRAPH, "keep", "m.vol"], stdout=subprocess.DEVNULL, stderr=full_pipe[1]) as keeper:
         try:

@@ -79,7 +79,7 @@ def test_misplaced_follower_can_be_moved_as_hinted(run, kind):
     assert Path("empty/d/large").read_bytes() == LARGE
 
 
-@pytest.mark.parametrize("layout", [(), ("--pool",), ("--tree",)], ids=str)
+@pytest.mark.parametrize("layout", [(), ("--pool",), ("--tree",), ("--tree", "--glusterfs-rules")], ids=str)
 def test_init_writes_no_misplaced_node(run, layout):
     assert run("init", *layout, "--trash", "--offsite", "far", "v.vol", *"abcd")[0] == 0
 

@@ -58,7 +58,10 @@ async def test_required_replicas_follow_quorum_and_replica_counts(names, options
 async def test_replicas_of_one_server_stop_together(mirror_kind):
     async with serving(Memory("a"), Memory("b")) as both, serving(Memory("c")) as single:
         replicas = [client("a", both, "a"), client("b", both, "b"), client("c", single, "c")]
-        assert (await tree_of(mirror_kind.of(replicas))).required == ("a", "b")
+        assert (await tree_of(mirror_kind.of(replicas, strict_writes=mirror_kind.is_recommended))).required == (
+            "a",
+            "b",
+        )
 
 
 async def test_warnings_cover_nested_and_served_mirrors():

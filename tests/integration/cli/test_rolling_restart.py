@@ -18,6 +18,7 @@ from tests.support.commands import VOLGRAPH, command, shell_environment
 from tests.support.docs import code_blocks
 from tests.support.gluster.volfiles import volume
 from tests.support.mirror_kinds import DEFAULT, RECOMMENDED, on_both_kinds, on_recommended
+from tests.support.rules import BLAME, STRICT
 from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph.cli import heal_wait
 from volgraph.cli.demo.mirror import differences
@@ -46,7 +47,7 @@ class Cluster:
 
     def mirror(self, names, client_options=None, options=NO_HEALER, name="mirror"):
         clients = "".join(self.client(each, client_options) for each in names)
-        return clients + volume(name, "cluster/afr", self._kind.options(over_servers=True) | options, *names)
+        return clients + volume(name, "cluster/afr", (STRICT if self._kind.is_recommended else BLAME) | options, *names)
 
     def spec(self, text, name="client"):
         (self.directory / f"{name}.vol").write_text(text)
@@ -173,7 +174,7 @@ def writing(vol, pause):
         (DEFAULT, "on", signal.SIGKILL, 0.1),
         nightly(RECOMMENDED, "on", signal.SIGKILL, 0.1),
     ],
-    ids=["default-stopped", "default-killed", "recommended-killed"],
+    ids=["blame-stopped", "blame-killed", "recommended-killed"],
 )
 def test_rolling_restart_loses_no_write_or_lock(cluster, spec, tmp_path, healer, number, pause):
     with volgraph.open_sync(cluster.mirror("abc", options={"self-heal-daemon": healer})) as vol:  # noqa: SIM117
@@ -243,7 +244,7 @@ def test_until_healthy_waits_for_and_heals_inner_mirror(cluster, tmp_path, serve
     if served:
         cluster.add("inner", exported=inner)
         inner = cluster.client("inner")
-    spec = cluster.spec(inner + cluster.brick("d") + volume("top", "cluster/afr", NO_HEALER, "inner", "d"))
+    spec = cluster.spec(inner + cluster.brick("d") + volume("top", "cluster/afr", NO_HEALER | BLAME, "inner", "d"))
     assert_becomes_healthy(spec)
     write(spec, b"old")
     cluster.stop("c")

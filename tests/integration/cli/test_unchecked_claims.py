@@ -34,7 +34,7 @@ def test_scrub_warns_only_if_there_is_no_mirror(capfd):
     assert "bit rot" not in capfd.readouterr().err
 
 
-@pytest.mark.parametrize("rules", [["--recommended"], []], ids=["recommended", "default"])
+@pytest.mark.parametrize("rules", [[], ["--glusterfs-rules"]], ids=["strict", "blame"])
 def test_scrub_fails_while_a_replica_is_offline(rules, capfd):
     assert main(["init", *rules, "mirror.vol", "c", "d", "e"]) == 0
     assert main(["cp", "a/photo", "mirror.vol:/photo"]) == 0

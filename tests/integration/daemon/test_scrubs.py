@@ -117,7 +117,7 @@ def slow_scrubs(monkeypatch: pytest.MonkeyPatch) -> list[Afr]:
     return begun
 
 
-@pytest.mark.parametrize("kind", [DEFAULT, RECOMMENDED], ids=["default", "recommended"])
+@pytest.mark.parametrize("kind", [DEFAULT, RECOMMENDED], ids=str)
 def test_keepers_share_one_scrub_per_period(
     caplog: pytest.LogCaptureFixture, slow_scrubs: list[Afr], kind: MirrorKind
 ) -> None:

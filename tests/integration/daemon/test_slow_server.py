@@ -12,7 +12,6 @@ from tests.support.commands import command
 from tests.support.daemon.browser import CHROMIUM, browser
 from tests.support.daemon.profiles import fetch, page_url, samples, top_frames
 from tests.support.docs import code_blocks
-from tests.support.mirrors import recommended_lines
 from tests.support.reloading import Writer, service
 from tests.support.waiting import HANG_SECONDS, wait_until
 
@@ -72,7 +71,7 @@ def check_page(url, address, directory):
         tab.wait_for("document.querySelector('h1').className === 'silent'")
 
 
-@pytest.mark.parametrize("options", [nightly(()), recommended_lines(over_servers=True)], ids=["default", "recommended"])
+@pytest.mark.parametrize("options", [nightly(["strict-writes off"]), []], ids=["blame", "strict"])
 def test_top_page_and_metrics_name_the_slow_server(tmp_path, options):
     with three_servers(tmp_path, options) as (mirror, address), ExitStack() as stack:
         (spec := tmp_path / "gateway.vol").write_text(mirror + exporting("mirror"))
@@ -97,5 +96,5 @@ def test_top_page_and_metrics_name_the_slow_server(tmp_path, options):
         found = wait_until(metrics_that_flag_c)
         seconds, calls = (found[f'volgraph_fop_seconds_{part}{{node="c",fop="writev"}}'] for part in ("sum", "count"))
         assert seconds / calls > DELAY_SECONDS / 2
-        if CHROMIUM is not None and options:
+        if CHROMIUM is not None and not options:
             check_page(url, address, tmp_path / "browser")

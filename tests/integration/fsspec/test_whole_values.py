@@ -23,7 +23,7 @@ from volgraph.vfs.staging import staged_name
 LARGE = b"n" * (INLINE_BYTES_MAX + 1)
 STACKS = {
     "recommended": recommended_memory_mirror,
-    "default": memory_mirror,
+    "blame": memory_mirror,
     "pool": lambda: Unify("pool", [Memory("a"), Memory("b")], namespace=Memory("names")),
     "distribute": lambda: Distribute("spread", [Memory("a"), Memory("b")]),
     "shard": lambda: Shard("shard", [recommended_memory_mirror()]),

@@ -10,6 +10,7 @@ import volgraph
 from tests.support.gluster.volfiles import volume
 from tests.support.mirror_kinds import DEFAULT, RECOMMENDED
 from tests.support.partitions.cluster import Cluster, clients_spec
+from tests.support.rules import BLAME, STRICT
 from volgraph import _unlinked, reloading
 from volgraph.graph import Call, fail
 from volgraph.translators import Posix
@@ -19,13 +20,13 @@ LOCKS = "volume reloaded\n type features/locks\n subvolumes top\nend-volume\n"
 """Appended to a spec, this replaces all nodes."""
 
 
-def mirror(kind, name="top", over_servers=False):
-    return volume(name, "cluster/afr", kind.options(over_servers=over_servers), *"abc")
+def mirror(kind, name="top"):
+    return volume(name, "cluster/afr", STRICT if kind.is_recommended else BLAME, *"abc")
 
 
 STACKS = {
     "recommended": mirror(RECOMMENDED),
-    "default": mirror(DEFAULT),
+    "blame": mirror(DEFAULT),
     "pool": volume("top", "cluster/unify", {"namespace": "a"}, "b", "c"),
     "cipher": mirror(RECOMMENDED, "mirror") + volume("top", "features/cipher", {"key-file": "KEY"}, "mirror"),
     "write-behind": mirror(DEFAULT, "mirror") + volume("top", "performance/write-behind", {"active": "on"}, "mirror"),
@@ -93,7 +94,7 @@ def test_scratch_file_keeps_its_contents_and_attributes(tmp_path, stack):
 
 @pytest.mark.parametrize("kind", [RECOMMENDED, DEFAULT], ids=str)
 def test_reader_keeps_the_version_that_another_client_has_replaced(cluster, kind, caplog):
-    spec = clients_spec(cluster.ports, 42) + mirror(kind, over_servers=True)
+    spec = clients_spec(cluster.ports, 42) + mirror(kind)
     with volgraph.open_sync(spec, reloadable=True) as vol, volgraph.open_sync(spec) as other:
         other.put("/page", DATA)
         with vol.open("/page", "rb", buffering=0) as reader:
@@ -107,7 +108,7 @@ def test_reader_keeps_the_version_that_another_client_has_replaced(cluster, kind
 
 @pytest.mark.parametrize("kind", [RECOMMENDED, DEFAULT], ids=str)
 def test_file_that_is_removed_during_the_reload_does_not_refuse_it(cluster, kind, monkeypatch):
-    spec, start = clients_spec(cluster.ports, 42) + mirror(kind, over_servers=True), reloading.Generation.start
+    spec, start = clients_spec(cluster.ports, 42) + mirror(kind), reloading.Generation.start
 
     async def remove_and_start(generation, owner):
         monkeypatch.undo()
@@ -151,7 +152,7 @@ def test_lock_on_local_disks_still_excludes_the_other_readers(local):
 
 def test_copy_of_a_file_on_servers_holds_no_lock(cluster, caplog):
     """It would not exclude another client that has the file open."""
-    spec = clients_spec(cluster.ports, 42) + mirror(RECOMMENDED, over_servers=True)
+    spec = clients_spec(cluster.ports, 42) + mirror(RECOMMENDED)
     with volgraph.open_sync(spec, reloadable=True) as vol, unlinked(vol) as free:
         locked = unlinked(vol)
         (lock := locked.lock()).__enter__()
@@ -180,7 +181,7 @@ def test_files_beyond_the_limit_are_reported_once_and_refuse_no_reload(local, mo
 
 
 def test_file_that_cannot_be_read_is_lost_rather_than_partly_kept(tmp_path, monkeypatch):
-    spec, readv = disks(tmp_path) + STACKS["default"], Posix.readv
+    spec, readv = disks(tmp_path) + STACKS["blame"], Posix.readv
 
     def failing(self, call, fd, size, offset, flags=0):
         if offset + size > 1000:
@@ -220,7 +221,7 @@ def test_direct_client_keeps_its_file_when_the_server_replaces_its_nodes(tmp_pat
 def test_mirror_keeps_its_file_when_only_the_options_of_the_server_change(tmp_path):
     bricks = disks(tmp_path)
     with volgraph.open_sync(bricks + server_spec(), reloadable=True) as server:
-        spec = clients_spec(dict.fromkeys("abc", server.graph.top.port), 42) + mirror(RECOMMENDED, over_servers=True)
+        spec = clients_spec(dict.fromkeys("abc", server.graph.top.port), 42) + mirror(RECOMMENDED)
         with volgraph.open_sync(spec) as vol, unlinked(vol, DATA) as file:
             server.reconfigure(bricks + server_spec(**{"lock-grace": "60"}))
             assert file.read() == DATA

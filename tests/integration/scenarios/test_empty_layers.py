@@ -15,7 +15,7 @@ import volgraph
 from tests.support.commands import command
 from tests.support.gluster.volfiles import volume
 from tests.support.mirror_kinds import on_both_kinds, on_recommended
-from tests.support.rules import blame_mirror
+from tests.support.rules import BLAME, blame_mirror
 from tests.support.status import commands, outcome, printed_commands, status
 from volgraph.admin import admin_of
 from volgraph.graph import ROOT_GFID, Graph, Seams, Translator
@@ -148,7 +148,7 @@ def reload(site):
 
 
 def convert(site):
-    site.write_spec(options={})
+    site.write_spec(options=BLAME)
     site.write("old")
     site.write_spec()
     site.follow("convert")

@@ -18,7 +18,12 @@ from tests.support.commands import command, shell, shell_environment
 from tests.support.forked.process import start_python
 from tests.support.waiting import HANG_SECONDS, wait_until
 
-SHAPES = {"mirror": ([], "ab"), "recommended": (["--recommended"], "abc"), "tree": (["--tree"], "abcd")}
+SHAPES = {
+    "mirror": ([], "ab"),
+    "recommended": (["--recommended"], "abc"),
+    "tree": (["--tree"], "abcd"),
+    "blame-tree": (["--tree", "--glusterfs-rules"], "abcd"),
+}
 FILES = {f"dir{number % 2}/file{number}": f"contents {number}" for number in range(6)}
 HINT = re.compile(r"^ *hint: (.*?)(?:, run(?: on \S+)?: (.*))?$", re.MULTILINE)
 FALSE_CONDITION = re.compile(r"not mounted|is back|to start the server|out of band|is found again")
@@ -164,7 +169,13 @@ def prepare(site, shape, disks, setup):
         SHAPES,
         "ab",
         in_ci=[("mirror", "a", "local"), ("recommended", "b", "served-hot")],
-        nightly=[("mirror", "b", "served-hot"), ("tree", "a", "local-hot"), ("tree", "a", "served-hot")],
+        nightly=[
+            ("mirror", "b", "served-hot"),
+            ("tree", "a", "local-hot"),
+            ("tree", "a", "served-hot"),
+            ("blame-tree", "a", "local-hot"),
+            ("blame-tree", "a", "served-hot"),
+        ],
     ),
 )
 def test_hints_refill_a_replaced_replica(site, shape, dead, setup):

@@ -142,7 +142,7 @@ def test_silent_lock_server_keeps_no_lock(rules):
             await anyio.sleep(5)
             cluster.network.freeze("a", 8)
             volume.graph.top.healer.wake()
-            with anyio.fail_after(4 if rules == "recommended" else 9):  # by the default rules, heals never fence
+            with anyio.fail_after(4 if rules == "recommended" else 9):  # under the blame rules, heals never fence
                 await volume.graph.top.healer.rest()
             await anyio.sleep(20)
             assert not turn_locks(cluster)

@@ -51,7 +51,7 @@ def crashed_mirror(directory, names, above=""):
     text = RECOMMENDED.disk_volfile(f"{directory}/")
     spec = directory / "m.vol"
     spec.write_text(
-        text.replace("option strict-reads on", "option strict-reads on\noption self-heal-daemon off") + above
+        text.replace("option strict-writes on", "option strict-writes on\noption self-heal-daemon off") + above
     )
     with volgraph.open_sync(spec) as vol:
         for number in range(FILES):

@@ -27,6 +27,7 @@ volume c
 end-volume
 volume mirror
   type cluster/afr
+  option strict-writes off
   option replicate {copies}
   subvolumes a b c
 end-volume

@@ -40,7 +40,7 @@ def recommended(clients, name="mirror"):
     return Afr.recommended(name, [next(clients) for _ in range(3)], **EAGER)
 
 
-def default(clients, **options):
+def blame(clients, **options):
     return blame_mirror("mirror", [next(clients), next(clients)], **EAGER, **options)
 
 
@@ -56,8 +56,8 @@ def pool(clients):
 
 STACKS = {
     "recommended": lambda clients, _: recommended(clients),
-    "default": lambda clients, _: default(clients),
-    "laggard-timeout": lambda clients, _: default(clients, laggard_timeout=30),
+    "blame": lambda clients, _: blame(clients),
+    "laggard-timeout": lambda clients, _: blame(clients, laggard_timeout=30),
     "encrypted-replica": lambda clients, directory: encrypted_replica(clients, directory / "key"),
     "pool": lambda clients, _: pool(clients),
     "write-behind": lambda clients, _: WriteBehind("top", [recommended(clients)], active=True),
@@ -116,7 +116,7 @@ def test_locks_are_released_on_uvloop_with_tls(tmp_path, stack):
         anyio.run(change_in_turns, spec, backend_options={"use_uvloop": True})
 
 
-@pytest.mark.parametrize("stack", ["recommended", "default"])
+@pytest.mark.parametrize("stack", ["recommended", "blame"])
 async def test_fsspec_does_not_wait_for_an_eager_lock(tmp_path, stack):
     with served(tmp_path, stack) as spec:
         fs = fsspec.filesystem("volgraph", spec=str(spec), skip_instance_cache=True)
@@ -182,7 +182,7 @@ async def test_silent_server_delays_only_the_first_blocking_call(tmp_path, monke
     monkeypatch.setattr(portal, "RELEASE_SECONDS", 0.2)
     bricks = [Memory("a"), stalling := Stalling("b", [Memory("disk")])]
     with (
-        served(tmp_path, "default", bricks, ping_timeout=10 * HANG_SECONDS) as spec,
+        served(tmp_path, "blame", bricks, ping_timeout=10 * HANG_SECONDS) as spec,
         volgraph.open_sync(Memory("unrelated")) as unrelated,
     ):
         async with volgraph.open(spec) as vol:
