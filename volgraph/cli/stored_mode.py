@@ -33,7 +33,7 @@ async def stored_obstacles(graph: Graph) -> Stored:
                 with best_effort(log):
                     is_filled |= has_files(brick.directory)
                     roots[number] = await _root_xattrs(brick)
-        if obstacle := obstacle_on(mirror, roots, has_waited=True):
+        if obstacle := obstacle_on(mirror, roots):
             found[mirror] = obstacle
         elif len(roots) == len(mirror.children):
             is_marked = any(MODE_KEY in root for root in roots.values())
