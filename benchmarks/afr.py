@@ -18,6 +18,7 @@ from benchmarks.tables import Row, Table
 from tests.support.gluster.gfapi import in_child, require_posix_in_process
 from tests.support.gluster.real_gluster import Missing, require_gluster
 from tests.support.gluster.volfiles import Option, volume
+from tests.support.rules import blame_mirror
 from volgraph.translators import Afr, Posix
 
 PEER = "GlusterFS's replicate"
@@ -52,7 +53,7 @@ def mirror(workdir: Path) -> Afr:
     """Return a mirror of two bricks in new directories."""
     for name in ("near", "far"):
         Path(workdir, name).mkdir(parents=True)
-    return Afr("mirror", [Posix(name, directory=str(workdir / name)) for name in ("near", "far")])
+    return blame_mirror("mirror", [Posix(name, directory=str(workdir / name)) for name in ("near", "far")])
 
 
 def chunk_count(calls: int) -> int:

@@ -20,7 +20,7 @@ from tests.support.gluster.real_gluster import Missing
 from tests.support.paths import ROOT
 
 LOCAL, PUT = "local", "put"
-GLUSTER, MINIO, FLOOR, DEFAULT_RULES = "GlusterFS", "MinIO", "floor", "default rules"
+GLUSTER, MINIO, FLOOR, BLAME_RULES = "GlusterFS", "MinIO", "floor", "blame rules"
 CALLERS = 16
 FILES, MOVED, PUTS = "/srv/app/files", "/srv/app/moved", "/srv/app/puts"
 DIRECTORIES = (FILES, MOVED, *(f"{PUTS}{caller}" for caller in range(CALLERS)))
@@ -175,7 +175,7 @@ def _tables(
 def local(scale: Scale, baseline: Path | None = None, loop: str = "uvloop") -> list[Table]:
     size, disk = QUICK_SIZE if scale is QUICK else Size(), gettempdir()
     ours = partial(LocalMirror, loop=loop)
-    peers = {GLUSTER: LocalGluster, DEFAULT_RULES: partial(ours, checkout=ROOT, recommended=False), FLOOR: Floor}
+    peers = {GLUSTER: LocalGluster, BLAME_RULES: partial(ours, checkout=ROOT, recommended=False), FLOOR: Floor}
     settings = [Setting("memory", IN_MEMORY, ours, peers), Setting("disk", disk, ours, peers)]
     about = f"the recommended mirror of three local bricks, in memory and on {file_system(disk)} (wall time per call)"
     return _tables(LOCAL, about, settings, _small_calls, size, baseline)

@@ -45,7 +45,7 @@ HEADLINES = {
         "git clone": ("deployed", "mount: git clone"),
         "ls -lR": ("deployed", "mount: ls -lR"),
     },
-    "Default rules, against GlusterFS": {
+    "Blame rules, against GlusterFS": {
         "two local replicas: create": ("paths", CREATE),
         "two servers: stat": ("served paths", "stat"),
         "two servers: create": ("served paths", CREATE),
@@ -55,7 +55,7 @@ HEADLINES = {
         "read 1 MiB": ("cluster paths", "1 MiB read"),
         "create a small file": ("cluster paths", CREATE),
     },
-    "Default rules, against rsync -a": {
+    "Blame rules, against rsync -a": {
         "copy small files into two replicas": ("trees", "copy_in of 750 files"),
         "heal a local replica": ("trees", "heal of 2000 files"),
         "heal a server": ("served heal", "against rsync -a"),

@@ -14,12 +14,13 @@ import anyio
 import volgraph
 from benchmarks.counts import CountingNetwork
 from benchmarks.simulation import PORT, SEED, client_of, simulate
+from tests.support.rules import blame_mirror
 from volgraph import Volume
 from volgraph.daemon.schedule import start_heal_triggers
 from volgraph.testing import simulated
 from volgraph.translators import Afr, Memory, Server
 
-RULES = {"recommended": Afr.recommended, "default": Afr}
+RULES = {"recommended": Afr.recommended, "blame": blame_mirror}
 WINDOW_SECONDS = 30
 
 

@@ -23,6 +23,7 @@ from benchmarks.trees import fill
 from tests.support.gluster.glusterd import running_cluster
 from tests.support.gluster.our_server import OurServer, our_server
 from tests.support.gluster.real_gluster import PROGRAM_SECONDS, Gluster, Missing, run_command
+from tests.support.rules import blame_mirror
 from tests.support.waiting import wait_until
 from volgraph.translators import Afr, Client
 
@@ -69,7 +70,7 @@ def _mirror(*servers: OurServer) -> Afr:
         Client(each.directory.name, remote_host="127.0.0.1", remote_port=each.port, remote_subvolume="brick")
         for each in servers
     ]
-    return Afr("mirror", clients, self_heal_daemon=False)
+    return blame_mirror("mirror", clients, self_heal_daemon=False)
 
 
 async def _volgraph(source: Path) -> tuple[float, float, float]:

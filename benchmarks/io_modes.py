@@ -10,7 +10,8 @@ from benchmarks.measure import Scale, take_turns
 from benchmarks.strict import CREATE, contender_of
 from benchmarks.tables import Row, Table
 from tests.support.gluster.our_server import our_server
-from volgraph.translators import Afr, Client, Posix
+from tests.support.rules import blame_mirror
+from volgraph.translators import Client, Posix
 
 
 async def io_modes(scale: Scale) -> Table:
@@ -22,7 +23,7 @@ async def io_modes(scale: Scale) -> Table:
             (directory := workdir / f"near-{io_mode}").mkdir()
             port, subvolume = stack.enter_context(our_server(workdir, f"far-{io_mode}")).remote
             far = Client("far", remote_host="127.0.0.1", remote_port=port, remote_subvolume=subvolume)
-            mirror = Afr("top", [Posix("near", directory=directory, io_mode=io_mode), far])
+            mirror = blame_mirror("top", [Posix("near", directory=directory, io_mode=io_mode), far])
             volume = await stack.enter_async_context(volgraph.open(mirror))
             contenders.append(contender_of(volume, time.perf_counter))  # uvloop's clock counts whole milliseconds
         await take_turns(scale.fewer(30, turns=6), *contenders)

@@ -22,6 +22,7 @@ from benchmarks.simulation import (
     simulate,
 )
 from benchmarks.tables import Row, Table
+from tests.support.rules import blame_mirror
 from volgraph.testing import simulated
 from volgraph.translators import Afr, Posix
 
@@ -123,8 +124,8 @@ async def _heal_calls(source: Path, workdir: Path, shape: str) -> float:
 
     def mirror() -> Afr:
         *sources, sink = (Posix(name, directory=str(workdir / name)) for name in "abc")
-        below = [Afr("pair", sources, self_heal_daemon=False)] if shape == "nested" else sources
-        return Afr("top", [*below, sink], self_heal_daemon=False)
+        below = [blame_mirror("pair", sources, self_heal_daemon=False)] if shape == "nested" else sources
+        return blame_mirror("top", [*below, sink], self_heal_daemon=False)
 
     for name in "abc":
         (workdir / name).mkdir(parents=True)

@@ -29,6 +29,7 @@ from benchmarks.measure import QUICK, Scale
 from benchmarks.mounts import served_mirror
 from benchmarks.tables import Row, Table
 from tests.support.gluster.mounts import Mounted, mounted, require_fuse
+from tests.support.rules import BLAME, STRICT
 
 FILES = 200
 TURNS = 3
@@ -37,18 +38,14 @@ SETTLE_SECONDS = 2.3
 RELEASE_SECONDS = 0.2
 """The time after a read in which its file is released."""
 
-MIRRORS = {
-    "default": ("ab", {}),
-    "strict": ("abc", {"strict-writes": "on"}),
-    "recommended": ("abc", {"strict-writes": "on"}),
-}
+MIRRORS = {"blame": ("ab", BLAME), "recommended": ("abc", STRICT)}
 BOUNDS = {
-    "cp -r": {"default": 10.5, "strict": 16, "recommended": 16},
-    "git clone": {"default": 20, "strict": 29, "recommended": 32},
-    "git status": {"default": 3, "strict": 5.8, "recommended": 4.5},
+    "cp -r": {"blame": 10.5, "recommended": 16},
+    "git clone": {"blame": 20, "recommended": 32},
+    "git status": {"blame": 3, "recommended": 4.5},
     "rm -rf": {"recommended": 12},
-    "git status again, nocto": {"default": 0.5, "strict": 0.7},
-    "import again, nocto": {"default": 0.5, "strict": 0.7},
+    "git status again, nocto": {"blame": 0.5, "recommended": 0.7},
+    "import again, nocto": {"blame": 0.5, "recommended": 0.7},
 }
 COUNTED = (sys.executable, "-m", "benchmarks.counted_mount")
 GIT_SETTINGS = ("user.name=a", "user.email=a@example.org", "gc.auto=0", "core.preloadIndex=true")
@@ -62,7 +59,7 @@ _busy = threading.RLock()
 
 def mount_messages(scale: Scale) -> Table:
     files, turns, settle = (10, 1, RELEASE_SECONDS) if scale is QUICK else (FILES, TURNS, SETTLE_SECONDS)
-    table = Table("mount messages", f"per file of {files}, to two servers by default, otherwise three", "wall", [])
+    table = Table("mount messages", f"per file of {files}, to two servers (blame) or three", "wall", [])
     try:
         require_fuse()
     except pytest.skip.Exception as reason:
@@ -157,7 +154,7 @@ def _take_counts(mount: Mounted, *, expire: bool = False) -> Counter[str]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("mirror", choices=MIRRORS, help="the default has two servers, the others three")
+    parser.add_argument("mirror", choices=MIRRORS, help="blame has two servers, recommended has three")
     parser.add_argument("--nocto", action="store_true", help="mount with this option")
     options = parser.parse_args()
     for step, counts in count_turn(options.mirror, options.nocto, FILES, SETTLE_SECONDS).items():

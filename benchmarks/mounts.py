@@ -15,9 +15,10 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from tests.support.gluster.glusterd import running_cluster
-from tests.support.gluster.mounts import mounted, served
+from tests.support.gluster.mounts import blame_volume, bricks, mounted, served
 from tests.support.gluster.real_gluster import Gluster
 from tests.support.gluster.volfiles import volume
+from tests.support.rules import BLAME
 
 TURNS = 2
 BLOCKS = 200
@@ -61,7 +62,7 @@ def gluster_mounted(workdir: Path) -> Iterator[Path]:
 @contextmanager
 def ours_mounted(workdir: Path) -> Iterator[Path]:
     workdir.mkdir()
-    with mounted(workdir) as mount:
+    with mounted(workdir, spec=bricks("ab") + blame_volume("mirror", "ab")) as mount:
         yield mount.path
 
 
@@ -77,7 +78,7 @@ def served_mirror(workdir: Path, names: str, options: Mapping[str, str]) -> Iter
 
 @contextmanager
 def served_mounted(workdir: Path) -> Iterator[Path]:
-    with served_mirror(workdir, "ab", {}) as spec, mounted(workdir, spec=spec) as mount:
+    with served_mirror(workdir, "ab", BLAME) as spec, mounted(workdir, spec=spec) as mount:
         yield mount.path
 
 

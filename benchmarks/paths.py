@@ -21,6 +21,7 @@ from tests.support.gluster.glusterd import running_cluster
 from tests.support.gluster.our_server import our_server
 from tests.support.gluster.real_gluster import Gluster, Missing, require_gluster
 from tests.support.gluster.volfiles import replicate_volfile
+from tests.support.rules import blame_mirror
 from volgraph.translators import Afr, Client
 
 PEER = "GlusterFS's replicate"
@@ -183,7 +184,7 @@ def served_mirror(remotes: list[tuple[int, str]]) -> Afr:
         Client(name, remote_host="127.0.0.1", remote_port=port, remote_subvolume=subvolume)
         for name, (port, subvolume) in zip(("near", "far"), remotes, strict=True)
     ]
-    return Afr("mirror", children)
+    return blame_mirror("mirror", children)
 
 
 @contextmanager

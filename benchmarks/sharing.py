@@ -32,6 +32,7 @@ volume b
 end-volume
 volume mirror
   type cluster/afr
+  option strict-writes off
   subvolumes a b
 end-volume
 volume server

@@ -14,6 +14,7 @@ from typing import Any
 import anyio
 
 import volgraph
+from tests.support.rules import blame_mirror
 from volgraph.graph import Translator
 from volgraph.testing import SimNetwork, simulated
 from volgraph.testing.runtime.loop import now
@@ -99,7 +100,7 @@ async def served_volume(
     replicas: int,
     network: SimNetwork,
     write_behind: bool = False,
-    build: Callable[..., Afr] = Afr,
+    build: Callable[..., Afr] = blame_mirror,
     **options: Any,
 ) -> AsyncIterator[volgraph.Volume]:
     """Start a `flat` mirror, a `tree` of mirrors, or one mirror whose leaves are `relayed` by a tree of servers.

@@ -11,8 +11,9 @@ import volgraph
 from benchmarks.measure import QUICK, Scale
 from benchmarks.simulation import MIB, PORT, SEED, LimitedUplinks
 from benchmarks.tables import Row, Table
+from tests.support.rules import blame_mirror
 from volgraph.testing import run, simulated
-from volgraph.translators import Afr, Client, Memory, ReadAhead, Server, WriteBehind
+from volgraph.translators import Client, Memory, ReadAhead, Server, WriteBehind
 
 ROUND_TRIP_SECONDS = 0.06
 BYTES_PER_SECOND = 12.5e6  # 100 Mbit/s
@@ -38,7 +39,7 @@ async def _shares(size: int, is_mirror: bool, active: bool) -> dict[str, float]:
     network = LimitedUplinks(ROUND_TRIP_SECONDS / 2, BYTES_PER_SECOND)
     server = Server("server", [Memory("brick")], listen_port=PORT, auth={"brick": "*"})
     remote = Client("far", remote_host="far", remote_port=PORT, remote_subvolume="brick")
-    below = Afr("mirror", [Memory("near"), remote]) if is_mirror else remote
+    below = blame_mirror("mirror", [Memory("near"), remote]) if is_mirror else remote
     top = WriteBehind("behind", [ReadAhead("ahead", [below], active=active)], active=active)
     async with (
         volgraph.Graph(server, simulated(SEED, "far", network)),

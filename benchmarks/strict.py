@@ -1,4 +1,4 @@
-"""The recommended mirror against the default rules, on three replicas."""
+"""The recommended mirror against the blame rules, on three replicas."""
 
 import os
 import time
@@ -14,11 +14,12 @@ from benchmarks.measure import Contender, Scale, Turn, take_turns
 from benchmarks.simulation import DISTANT_ROUND_TRIP_SECONDS, MIB, LimitedUplinks, served_volume, simulate
 from benchmarks.tables import Row, Table
 from tests.support.gluster.our_server import our_server
+from tests.support.rules import blame_mirror
 from volgraph.graph.runtime.seams import Pool, Seams
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators import Afr, Client, Posix
 
-PEER = "the default rules"
+PEER = "the blame rules"
 BLOCK = bytes(4096)
 CREATE, MOVE = "create + 4 KiB write + close", "move between directories"
 OUTAGE, OUTAGE_STEPS = "local bricks, one offline", (CREATE, "mkdir")
@@ -96,8 +97,8 @@ async def _on_disks(scale: Scale, workdir: Path, served: bool) -> list[Row]:
     """Time three servers, or local bricks in an outage. The table `local` has those that are all online."""
     async with AsyncExitStack() as stack:
         contenders = []
-        for build in (Afr.recommended, Afr):
-            directory = workdir / f"{served}-{build is Afr}"
+        for build in (Afr.recommended, blame_mirror):
+            directory = workdir / f"{served}-{build.__name__}"
             directory.mkdir()
             if served:
                 remotes = {name: stack.enter_context(our_server(directory, name)).remote for name in "abc"}
@@ -166,11 +167,12 @@ async def _recovery_wait(scale: Scale, workdir: Path) -> Row:
 
 
 def recommended_mirror(scale: Scale) -> Table:
-    rows = _rows("20 ms away, simulated", simulate(_distant(scale, Afr.recommended)), simulate(_distant(scale, Afr)))
+    distant = (simulate(_distant(scale, build)) for build in (Afr.recommended, blame_mirror))
+    rows = _rows("20 ms away, simulated", *distant)
     with TemporaryDirectory(prefix="volgraph-bench-") as name:
         for served in (True, False):
             rows += anyio.run(_on_disks, scale, Path(name), served)
         for outage in (True, False):
             rows += anyio.run(_syncs, scale, Path(name), outage)
         rows.append(anyio.run(_recovery_wait, scale, Path(name, "wait")))
-    return Table("recommended", "three replicas, against the default rules (wall time)", "wall", rows)
+    return Table("recommended", "three replicas, against the blame rules (wall time)", "wall", rows)

@@ -25,8 +25,7 @@ class LocalMirror(System):
 
     def __init__(self, stack: ExitStack, parent: str, checkout: Path, loop: str, recommended: bool = True) -> None:
         super().__init__(stack, checkout, parent)
-        flags = ["--recommended"] if recommended else []
-        self.volgraph("init", *flags, SPEC, *BRICKS)
+        self.volgraph("init", "--recommended" if recommended else "--glusterfs-rules", SPEC, *BRICKS)
         self.client_arguments = (client.__file__, SPEC, loop)
 
 

@@ -25,6 +25,7 @@ from benchmarks.simulation import (
     simulate,
 )
 from benchmarks.tables import Row, Table
+from tests.support.rules import blame_mirror
 from volgraph.graph import FOPS
 from volgraph.testing import SimNetwork
 from volgraph.translators import Afr, Memory
@@ -80,7 +81,7 @@ def measure_sites(shape: str, replicas: int) -> Figures:
 def _volume(
     shape: str, replicas: int, network: SimNetwork, write_behind: bool = False
 ) -> AbstractAsyncContextManager[volgraph.Volume]:
-    build: Callable[..., Afr] = Afr.recommended if shape in STRICT_SHAPES else Afr
+    build: Callable[..., Afr] = Afr.recommended if shape in STRICT_SHAPES else blame_mirror
     return served_volume(STRICT_SHAPES.get(shape, shape), replicas, network, write_behind, build)
 
 

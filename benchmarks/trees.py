@@ -10,6 +10,7 @@ import volgraph
 from benchmarks.measure import Scale, Series
 from benchmarks.stacks import BLOCK
 from benchmarks.tables import Row, Table
+from tests.support.rules import blame_mirror
 from volgraph.translators import Afr, Posix
 
 TURNS = 3
@@ -82,7 +83,7 @@ def mirror(workdir: Path, names: str, metadata: str = "auto") -> Afr:
     for name in names:
         (workdir / name).mkdir(exist_ok=True)
     bricks = [Posix(name, directory=str(workdir / name), metadata=metadata) for name in names]
-    return Afr("mirror", bricks, self_heal_daemon=False)
+    return blame_mirror("mirror", bricks, self_heal_daemon=False)
 
 
 async def time_per_file(work: object, files: int) -> tuple[float, float]:

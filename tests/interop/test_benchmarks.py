@@ -66,7 +66,7 @@ def test_mount_benchmark_leaves_the_caches_of_glusterfs_on(tmp_path):
 
 @pytest.mark.soak
 def test_message_benchmark_counts_every_replica():
-    counts = mount_messages.count_turn("default", False, files=10, settle=0)
+    counts = mount_messages.count_turn("blame", False, files=10, settle=0)
 
     assert counts["cp -r"].total() >= 2 * 2 * 10, "a create and a write on each replica"
     assert counts["rm -rf"].total() >= 2 * 10
@@ -77,7 +77,7 @@ def test_message_benchmark_has_every_bound(tmp_path):
     require_fuse()
     _, tables = quick_run(tmp_path, "mount messages")
 
-    assert sum(bool(row["bound"]) for row in tables["mount messages"].values()) == 14
+    assert sum(bool(row["bound"]) for row in tables["mount messages"].values()) == 11
 
 
 @pytest.mark.nightly

@@ -22,7 +22,7 @@ import pytest
 from tests.support.cases import soak_except
 from tests.support.gluster.our_server import start_process
 from tests.support.gluster.volfiles import Option, volume
-from tests.support.rules import STRICT
+from tests.support.rules import BLAME, STRICT
 from tests.support.waiting import wait_until
 
 TIMEOUT_SECONDS = 90.0
@@ -41,7 +41,11 @@ def afr_volume(name: str, children: str) -> str:
     return volume(name, "cluster/afr", {}, *children)
 
 
-def recommended_volume(more: Mapping[str, Option] | None = None, *, over_servers: bool) -> str:
+def blame_volume(name: str, children: str) -> str:
+    return volume(name, "cluster/afr", BLAME, *children)
+
+
+def recommended_volume(more: Mapping[str, Option] | None = None) -> str:
     """Return the recommended mirror of a, b and c, which is named `mirror`. `more` are further options."""
     return volume("mirror", "cluster/afr", {**STRICT, **(more or {})}, *"abc")
 
@@ -49,20 +53,21 @@ def recommended_volume(more: Mapping[str, Option] | None = None, *, over_servers
 MIRROR = bricks("ab") + afr_volume("mirror", "ab")
 UNIFY = bricks("abcdef") + afr_volume("first", "ab") + afr_volume("second", "cd") + afr_volume("names", "ef")
 UNIFY += volume("all", "cluster/unify", {"namespace": "names", "scheduler": "rr"}, "first", "second")
-RECOMMENDED = bricks("abc") + recommended_volume(over_servers=False)
+RECOMMENDED = bricks("abc") + recommended_volume()
 STACKS = (
     "disks",
     "a disk and a server",
     "a unify of mirrors",
-    "strict disks",  # without strict-reads
     "recommended disks",
     "recommended servers",
 )
 
 
 def stack_cases(*ci: str) -> list[object]:
-    """Return `STACKS` as parameters. CI runs those given, and `make nightly` the others that are not recommended."""
-    return soak_except(STACKS, ci=ci, nightly=["disks", "a disk and a server", "a unify of mirrors", "strict disks"])
+    """Return `STACKS` as parameters. CI runs those given, and `make nightly` the others except the last."""
+    return soak_except(
+        STACKS, ci=ci, nightly=["disks", "a disk and a server", "a unify of mirrors", "recommended disks"]
+    )
 
 
 def require_fuse() -> None:
@@ -199,15 +204,11 @@ def stack_mounted(stack: str, workdir: Path, *options: str) -> Iterator[Mounted]
                 + exits.enter_context(served(workdir, "b", _with_fast_health_check))
                 + afr_volume("mirror", "ab")
             )
-        elif stack == "strict disks":
-            spec = _with_fast_health_check(bricks("abc")) + volume(
-                "mirror", "cluster/afr", {"strict-writes": "on"}, *"abc"
-            )
         elif stack == "recommended disks":
             spec = _with_fast_health_check(RECOMMENDED)
         elif stack == "recommended servers":
             spec = exits.enter_context(served(workdir, "abc", _with_fast_health_check))
-            spec += recommended_volume(over_servers=True)
+            spec += recommended_volume()
         yield exits.enter_context(mounted(workdir, *options, spec=spec))
 
 
