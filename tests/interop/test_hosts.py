@@ -31,8 +31,8 @@ from volgraph.translators.cluster.afr.mirror.membership import generations
 pytestmark = pytest.mark.anyio
 
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root")
-both_protocols = pytest.mark.parametrize("strict", [False, True], ids=["default", "strict"])
-strict_in_ci = pytest.mark.parametrize("strict", [nightly(False), True], ids=["default", "strict"])
+both_protocols = pytest.mark.parametrize("strict", [False, True], ids=["blame", "strict"])
+strict_in_ci = pytest.mark.parametrize("strict", [nightly(False), True], ids=["blame", "strict"])
 
 
 @pytest.fixture
@@ -153,7 +153,7 @@ async def test_reverted_btrfs_snapshot_is_neither_read_nor_merged(stack, strict,
     run("btrfs", "subvolume", "create", "disk/a")
     servers = [serve(stack, directory) for directory in ("disk/a", "b", "c")]
     expected = {"overwritten": b"new", "new name": b"old"}
-    async with opened(map(client, servers), strict, read_subvolume="a", strict_reads=strict) as vol:
+    async with opened(map(client, servers), strict, read_subvolume="a") as vol:
         await heal_until_healthy(vol)
         for name in ("removed", "overwritten", "old name"):
             await vol.write_bytes(name, b"old")
@@ -171,7 +171,7 @@ async def test_reverted_btrfs_snapshot_is_neither_read_nor_merged(stack, strict,
         run("btrfs", "subvolume", "snapshot", "disk/snapshot", "disk/a")
         servers[0].start()
         await wait_for_state(vol.graph.node("a"), State.UP)
-        async with opened(map(client, servers), strict, read_subvolume="a", strict_reads=strict) as second:
+        async with opened(map(client, servers), strict, read_subvolume="a") as second:
             for each in (vol, second):
                 assert {name: await each.read_bytes(name) for name in await each.listdir("/")} == expected
             await heal_until_healthy(vol, full=True)

@@ -19,7 +19,6 @@ import pytest
 import volgraph
 from tests.support.gluster.real_gluster import Brick, Gluster
 from tests.support.gluster.volfiles import client_volume
-from tests.support.rules import blame_mirror
 from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import State
 from volgraph.translators import Afr, Posix
@@ -69,7 +68,7 @@ async def wait_for_state(volume: volgraph.Volume, name: str, state: State) -> No
 
 def mirror_over(remote: Remote, directory: Path, io_timeout: float = IO_TIMEOUT) -> Afr:
     far = Posix("far", directory=str(remote.directory), metadata="sidecar", io_timeout=io_timeout)
-    return blame_mirror("mirror", [Posix("near", directory=str(directory / "near")), far])
+    return Afr("mirror", [Posix("near", directory=str(directory / "near")), far])
 
 
 @pytest.mark.both_loops

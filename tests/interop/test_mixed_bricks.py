@@ -7,9 +7,8 @@ import pytest
 import volgraph
 from tests.support.gluster.our_server import our_server
 from tests.support.gluster.real_gluster import Gluster
-from tests.support.rules import blame_mirror
 from volgraph.graph.features import features_of
-from volgraph.translators import Client
+from volgraph.translators import Afr, Client
 
 pytestmark = pytest.mark.anyio
 
@@ -31,7 +30,7 @@ async def test_glusterfsd_and_volgraph_replicas_receive_every_change(gluster: Gl
     theirs = gluster.brick("theirs")
     with our_server(tmp_path) as ours:
         copies = [client_of(theirs.remote, "theirs"), client_of(ours.remote, "ours")]
-        async with volgraph.open(blame_mirror("mirror", copies, self_heal_daemon=False)) as vol:
+        async with volgraph.open(Afr("mirror", copies, self_heal_daemon=False)) as vol:
             assert [features_of(copy).native_server for copy in copies] == [False, True]
             await vol.mkdir("/folder")
             for number in range(10):

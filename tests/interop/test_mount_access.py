@@ -10,26 +10,25 @@ import pytest
 
 from tests.support.cases import soak
 from tests.support.commands import command
-from tests.support.gluster.mounts import VOLGRAPH, afr_volume, mounted, recommended_volume, served, shell
+from tests.support.gluster.mounts import VOLGRAPH, blame_volume, mounted, recommended_volume, served, shell
 from tests.support.gluster.volfiles import volume
 from volgraph.translators.storage import permissions as acl
 
 USER, OWNER, TEAM, GUESTS, STRANGERS = 4001, 4002, 5298, 5299, 6000
 GROUPS = range(5000, 5300)
-MIRROR = afr_volume("mirror", "ab")
-STRICT = volume("mirror", "cluster/afr", {"strict-writes": "on", "self-heal-daemon": "off"}, *"abc")
-RECOMMENDED = recommended_volume({"self-heal-daemon": "off"}, over_servers=True)
+MIRROR = blame_volume("mirror", "ab")
+RECOMMENDED = recommended_volume({"self-heal-daemon": "off"})
 SHARDED = MIRROR + volume("shard", "features/shard", {"shard-block-size": "4MB"}, "mirror")
-STACKS = {"default": ("ab", MIRROR), "recommended": ("abc", RECOMMENDED), "sharded": ("ab", SHARDED)}
+STACKS = {"blame": ("ab", MIRROR), "recommended": ("abc", RECOMMENDED), "sharded": ("ab", SHARDED)}
 UNSHARE = ("unshare", "--pid", "--fork", "--kill-child")
 
 
 @pytest.fixture(
     scope="module",
     params=[
-        "default",
+        "blame",
         "recommended namespace",
-        *map(soak, ("recommended", "default namespace", "sharded", "sharded namespace")),
+        *map(soak, ("recommended", "blame namespace", "sharded", "sharded namespace")),
     ],
 )
 def mount(request):
@@ -120,10 +119,10 @@ def test_first_access_succeeds_although_it_invalidates_the_root(public_path):
     """The root's attributes need a recovery, which is reported as a change before they are returned."""
     with served(public_path, "abc") as clients:
         spec = public_path / "setup.vol"
-        spec.write_text(clients + STRICT)
+        spec.write_text(clients + RECOMMENDED)
         command("mkdir", f"{spec}:/first").check_returncode()
-        spec.write_text(clients.replace("remote-subvolume c", "remote-subvolume absent") + STRICT)
+        spec.write_text(clients.replace("remote-subvolume c", "remote-subvolume absent") + RECOMMENDED)
         command("mkdir", f"{spec}:/second").check_returncode()
         without_a = clients.replace("remote-subvolume a", "remote-subvolume absent")
-        with mounted(public_path, "--allow-other", spec=without_a + STRICT) as mount:
+        with mounted(public_path, "--allow-other", spec=without_a + RECOMMENDED) as mount:
             assert errors("true", mount.path / "second") == ""

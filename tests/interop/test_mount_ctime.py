@@ -11,21 +11,19 @@ from tests.support.gluster.mounts import UNIFY, bricks, mounted, served
 from tests.support.gluster.volfiles import volume
 from tests.support.partitions.cluster import cluster as cluster
 from tests.support.partitions.cluster import mirror_spec
-from tests.support.rules import STRICT
+from tests.support.rules import BLAME, STRICT
 from tests.support.scenarios.file_clock import advance_file_clock
 from tests.support.waiting import wait_until
 
-STACKS = ["default servers", "recommended servers"]
-STACKS += map(soak, ["default disks", "recommended disks", "unify", "shard", "cipher"])
+STACKS = ["blame servers", "recommended servers"]
+STACKS += map(soak, ["blame disks", "recommended disks", "unify", "shard", "cipher"])
 
 
 @pytest.fixture(scope="module", params=STACKS)
 def mounts(request, tmp_path_factory):
     """Two mounts of one volume. Neither the kernel's cache nor an eager lock expires during a test."""
     stack, first, second = request.param, tmp_path_factory.mktemp("first"), tmp_path_factory.mktemp("second")
-    options = {"post-op-delay-secs": 600}
-    if "recommended" in stack:
-        options |= dict(STRICT)
+    options = {"post-op-delay-secs": 600} | (STRICT if "recommended" in stack else BLAME)
     with ExitStack() as exits:
         spec = exits.enter_context(served(first, "abc")) if "servers" in stack else bricks("abc")
         spec = UNIFY if stack == "unify" else spec + volume("mirror", "cluster/afr", options, *"abc")
@@ -173,11 +171,9 @@ def test_change_advances_ctime_of_a_new_directory(mounts, writer, change):
     wait_until(lambda: path.stat().st_ctime_ns > before, "the invalidation")
 
 
-@pytest.mark.parametrize("stack", ["default disks", "recommended disks", "recommended servers"])
+@pytest.mark.parametrize("stack", ["blame disks", "recommended disks", "recommended servers"])
 def test_attributes_stand_still_when_eager_locks_end(tmp_path, stack):
-    options = {"post-op-delay-secs": 0.2}
-    if "recommended" in stack:
-        options |= dict(STRICT)
+    options = {"post-op-delay-secs": 0.2} | (STRICT if "recommended" in stack else BLAME)
     changes = {
         "mkdir": os.mkdir,
         "chmod-directory": lambda path: (path.mkdir(), path.chmod(0o700)),

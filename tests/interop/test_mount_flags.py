@@ -46,13 +46,13 @@ FILE_CHANGES = ("echo x >> f", "truncate -s 9 f", "chmod 600 f", "cp f copy")
 
 
 TRACED = {
-    "default": traced(MIRROR, "mirror"),
+    "pair": traced(MIRROR, "mirror"),
     "recommended": traced(RECOMMENDED, "mirror"),
     "unify": traced(UNIFY, "all"),
 }
 
 
-@pytest.mark.parametrize(("stack", "option"), [("default", "async"), ("recommended", "dirsync"), ("unify", "sync")])
+@pytest.mark.parametrize(("stack", "option"), [("pair", "async"), ("recommended", "dirsync"), ("unify", "sync")])
 def test_sync_and_dirsync_options_sync_changes_before_returning(tmp_path: Path, stack: str, option: str) -> None:
     with mounted(open_to_all(tmp_path), "-o", f"allow_other,{option}", spec=TRACED[stack]) as mount:
         mount.path.chmod(0o777)

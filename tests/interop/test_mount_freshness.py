@@ -12,7 +12,6 @@ from tempfile import mkdtemp
 import pytest
 
 from tests.support.gluster.mounts import mounted, python
-from tests.support.mirrors import recommended_lines
 from tests.support.partitions.cluster import Cluster, mirror_spec
 from tests.support.partitions.notifications import drop_notifications, withhold_notifications
 
@@ -23,7 +22,7 @@ pytestmark = pytest.mark.usefixtures("on_tmpfs")
 def mounts(tmp_path_factory):
     """The mount points of a writer, a reader with a cache, and a reader that has none and is never notified."""
     with pytest.MonkeyPatch.context() as patch, Cluster(tmp_path_factory.mktemp("bricks")) as cluster:
-        spec = mirror_spec(cluster.ports, *recommended_lines(over_servers=True), "self-heal-daemon off")
+        spec = mirror_spec(cluster.ports, "strict-writes on", "self-heal-daemon off")
 
         def mount(cache):
             path = cluster.enter_context(mounted(tmp_path_factory.mktemp("mount"), "--cache", cache, spec=spec)).path

@@ -8,7 +8,15 @@ from contextlib import ExitStack
 import pytest
 
 import volgraph
-from tests.support.gluster.mounts import abort, afr_volume, errno_of, mounted, recommended_volume, require_fuse, served
+from tests.support.gluster.mounts import (
+    abort,
+    blame_volume,
+    errno_of,
+    mounted,
+    recommended_volume,
+    require_fuse,
+    served,
+)
 from tests.support.reloading import edit, write_photos_spec
 from tests.support.waiting import wait_until
 from volgraph.fuse import nocto
@@ -16,10 +24,10 @@ from volgraph.fuse.mount import Invalidator
 
 pytestmark = pytest.mark.usefixtures("on_tmpfs")
 
-MIRRORS = {"default": ("ab", afr_volume("mirror", "ab")), "recommended": ("abc", recommended_volume(over_servers=True))}
+MIRRORS = {"blame": ("ab", blame_volume("mirror", "ab")), "recommended": ("abc", recommended_volume())}
 
 
-@pytest.fixture(scope="module", params=["default", "recommended"])
+@pytest.fixture(scope="module", params=["blame", "recommended"])
 def spec(request, tmp_path_factory):
     require_fuse()
     workdir = tmp_path_factory.mktemp("nocto")
@@ -87,7 +95,7 @@ def test_changes_find_names_that_are_cached_as_absent(unnotified):
     assert (theirs / "target").read_bytes() == b"old"
 
 
-@pytest.mark.parametrize("spec", ["default"], indirect=True)
+@pytest.mark.parametrize("spec", ["blame"], indirect=True)
 def test_create_finds_out_of_band_file_that_is_cached_as_absent(unnotified, spec):
     ours, _ = unnotified
     assert not (ours / "g").exists()

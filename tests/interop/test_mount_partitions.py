@@ -33,7 +33,7 @@ FLAGS = {"cto": (), "nocto": ("nocto",)}
 # several workloads at a time.
 STRICT_FAULTS = tuple(fault for fault in FAULTS if fault != "split-views")
 STRICT = {"strict_writes": True, "wait_for_heal": False, "faults": STRICT_FAULTS}
-PROTOCOLS = {"default": {"faults": SINGLE_OUTAGES}, "strict": STRICT, "strict reads": {**STRICT, "strict_reads": True}}
+PROTOCOLS = {"blame": {"faults": SINGLE_OUTAGES}, "strict": STRICT}
 
 
 @pytest.mark.nightly
@@ -99,7 +99,7 @@ def paths(request, options, cluster, monkeypatch):
     link, mounts = cluster.relay("a"), []
     for name, ports in (("one", {**cluster.ports, "a": link.port}), ("two", cluster.ports)):
         (cluster.root / name).mkdir()
-        spec = mirror_spec(ports, "read-subvolume a", "self-heal-daemon off")
+        spec = mirror_spec(ports, "strict-writes off", "read-subvolume a", "self-heal-daemon off")
         mounts.append(cluster.enter_context(mounted(cluster.root / name, "-o", options, spec=spec)))
     paths = [mount.path / "f" for mount in mounts]
     paths[0].write_bytes(b"0000")
@@ -212,13 +212,13 @@ def scene(request, cluster):
     prefix = NOBODY.split() if request.param == "nobody" else []
     if prefix and not (shutil.which("fusermount3") and os.stat("/dev/fuse").st_mode & 0o002):
         pytest.skip("NOT RUN: a mount by an ordinary user, which needs fusermount3 and access to /dev/fuse")
-    vol, link = cluster.client("eager-lock off"), cluster.relay("c")
+    vol, link = cluster.client("strict-writes off", "eager-lock off"), cluster.relay("c")
     vol.write_bytes("/log", b"first\n")
     vol.chmod("/log", 0o666)
     link.stall_on(RECORD.encode())
     with tempfile.TemporaryDirectory(dir="/var/tmp") as base, ExitStack() as stack:
         spec, directory = Path(base, "top.vol"), Path(base, "mnt")
-        spec.write_text(mirror_spec({**cluster.ports, "c": link.port}, ping=600))
+        spec.write_text(mirror_spec({**cluster.ports, "c": link.port}, "strict-writes off", ping=600))
         directory.mkdir()
         for path in (base, directory):
             shutil.chown(path, request.param)

@@ -23,7 +23,6 @@ pytestmark = pytest.mark.usefixtures("on_tmpfs")
 
 NOBODY = 65534
 SESSIONS = 4
-STRICT_WRITES = {"strict-writes": "on"}
 WRITE, FSYNC = (struct.pack(">III", 1298437, 400, procedure) for procedure in (13, 16))  # as in an RPC header
 
 
@@ -39,11 +38,11 @@ class Servers(ExitStack):
         self.processes[name] = self.enter_context(ServerProcess.brick(self.workdir / name))
         self._links[name] = self.enter_context(Relay(self.processes[name].port))
 
-    def mount(self, healer, rules=STRICT_WRITES):
+    def mount(self, healer):
         spec, options = "", {"remote-host": LOOPBACK, "remote-subvolume": "brick", "reconnect-interval": 0.1}
         for name, link in self._links.items():
             spec += volume(name, "protocol/client", {**options, "remote-port": link.port})
-        spec += volume("mirror", "cluster/afr", {**rules, "self-heal-daemon": healer}, *self._links)
+        spec += volume("mirror", "cluster/afr", {**STRICT, "self-heal-daemon": healer}, *self._links)
         return mounted(self.workdir, "--allow-other", spec=spec)
 
     def kill_in_turn(self, mount, names, wait_for_calls):
@@ -117,7 +116,7 @@ def test_concurrent_appends_and_syncs_survive_rolling_kills(servers):
         print(file=writer.stdin, flush=True)
         assert writer.stdout.readline(), writer.stderr.read()
 
-    with servers.mount(healer="on", rules=dict(STRICT)) as mount:
+    with servers.mount(healer="on") as mount:
         pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
         with subprocess.Popen([sys.executable, "-c", COMMITTERS, mount.path], text=True, **pipes) as writer:
             servers.kill_in_turn(mount, "abc", wait_for_calls)

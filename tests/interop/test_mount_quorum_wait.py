@@ -12,12 +12,12 @@ import pytest
 from tests.support.cases import soak
 from tests.support.gluster.mounts import mounted, require_fuse, volgraph, volume
 from tests.support.gluster.our_server import our_server
-from tests.support.rules import STRICT
+from tests.support.rules import BLAME, STRICT
 from tests.support.waiting import HANG_SECONDS, wait_until
 
 pytestmark = pytest.mark.usefixtures("on_tmpfs")
 
-RULES = {"default": {}, "recommended": dict(STRICT)}
+RULES = {"blame": BLAME, "recommended": STRICT}
 
 
 class Servers:
@@ -72,7 +72,7 @@ for number in itertools.count():
 
 
 @pytest.mark.parametrize("how", [soak(signal.SIGTERM), signal.SIGKILL])
-@pytest.mark.parametrize("rules", [soak("default"), "recommended"])
+@pytest.mark.parametrize("rules", [soak("blame"), "recommended"])
 def test_busy_writer_loses_only_the_call_in_flight(tmp_path, rules, how):
     def results():
         return [int(each) for each in (tmp_path / "results").read_text().split()]
@@ -95,7 +95,7 @@ def test_busy_writer_loses_only_the_call_in_flight(tmp_path, rules, how):
 
 @pytest.mark.parametrize("end", ["terminate", soak("unmount")])
 def test_signals_status_and_shutdown_do_not_wait(tmp_path, end):
-    with deployed(tmp_path, "default") as (servers, mount):
+    with deployed(tmp_path, "blame") as (servers, mount):
         os.chown(mount.path, 1000, 1000)  # so that the kernel also asks for the root's ACL
         servers.stop(signal.SIGKILL)
         with subprocess.Popen(["mkdir", mount.path / "killed"]) as killed:
@@ -130,7 +130,7 @@ def test_write_of_a_killed_process_is_never_sent(tmp_path):
         assert (mount.path / "f").read_text() == "old\n"
 
 
-@pytest.mark.parametrize("rules", [soak("default"), "recommended"])
+@pytest.mark.parametrize("rules", [soak("blame"), "recommended"])
 def test_process_with_written_file_can_exit_during_outage(tmp_path, rules):
     script = 'exec 3>>"$0" 4>&3; echo old >&3; sync "$0"; echo; read go; exit 0'
     with deployed(tmp_path, rules) as (servers, mount):

@@ -128,7 +128,9 @@ POOL = bricks("ab") + volume("pool", "cluster/unify", {"namespace": "b", "schedu
 KINDS = (*STACKS, "sidecars", "a pool", "servers", "a served mirror")
 
 
-@pytest.fixture(scope="module", params=soak_except(KINDS, ci=["servers", "a served mirror", "strict disks", "a pool"]))
+@pytest.fixture(
+    scope="module", params=soak_except(KINDS, ci=["servers", "a served mirror", "recommended disks", "a pool"])
+)
 def stack(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mounted]:
     kind, workdir = request.param, tmp_path_factory.mktemp("stack")
     with ExitStack() as exits:

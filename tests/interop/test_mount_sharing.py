@@ -21,7 +21,7 @@ from tests.support.gluster.mounts import (
     UNIFY,
     Mounted,
     abort,
-    afr_volume,
+    blame_volume,
     errno_of,
     mounted,
     open_to_all,
@@ -167,7 +167,7 @@ def test_commands_and_a_second_mount_use_the_same_mirror(tmp_path: Path) -> None
 # --- machines --------------------------------------------------------------------------------------------------------
 
 
-MIRRORS = {"default": ("ab", afr_volume("mirror", "ab")), "recommended": ("abc", recommended_volume(over_servers=True))}
+MIRRORS = {"blame": ("ab", blame_volume("mirror", "ab")), "recommended": ("abc", recommended_volume())}
 
 
 @pytest.fixture(scope="module", params=MIRRORS)
@@ -259,9 +259,9 @@ def _text(path: Path) -> str:
 def test_mount_heals_change_made_with_outdated_spec(tmp_path: Path) -> None:
     """The writer's spec lacks the third replica, and the writer has exited."""
     require_fuse()
-    with served(tmp_path, "abc") as clients, mounted(tmp_path, spec=clients + afr_volume("mirror", "abc")) as mount:
+    with served(tmp_path, "abc") as clients, mounted(tmp_path, spec=clients + blame_volume("mirror", "abc")) as mount:
         (mount.path / "f").write_text("text")
-        (tmp_path / "old.vol").write_text(clients + afr_volume("mirror", "ab"))
+        (tmp_path / "old.vol").write_text(clients + blame_volume("mirror", "ab"))
         (mount.plain / "f").write_text("changed")
         assert volgraph("cp", mount.plain / "f", f"{tmp_path}/old.vol:/f").returncode == 0
         assert (tmp_path / "c/f").read_text() == "text"

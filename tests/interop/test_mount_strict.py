@@ -8,9 +8,7 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from tests.support.cases import nightly
 from tests.support.gluster.mounts import RECOMMENDED, errno_of, mounted, prepare_workdir, volgraph
-from tests.support.mirrors import recommended_lines
 from tests.support.partitions.cluster import cluster as cluster
 from tests.support.partitions.cluster import mirror_spec
 from tests.support.scenarios.unfilled import lose_majority
@@ -19,14 +17,16 @@ from volgraph.translators.common.terms import DIRTY_KEY
 
 pytestmark = pytest.mark.usefixtures("on_tmpfs")
 
+OPTIONS = "strict-writes on", "self-heal-daemon off"
+
 
 class Client:
     """A mount with its own link to each server."""
 
-    def __init__(self, cluster, name, options):
+    def __init__(self, cluster, name):
         self._links, self._lost = {each: cluster.relay(each) for each in cluster.ports}, None
         (cluster.root / name).mkdir()
-        spec = mirror_spec({each: link.port for each, link in self._links.items()}, *options)
+        spec = mirror_spec({each: link.port for each, link in self._links.items()}, *OPTIONS)
         self._mount = cluster.enter_context(mounted(cluster.root / name, spec=spec))
         self.path = self._mount.path
 
@@ -46,16 +46,11 @@ class Client:
         wait_until(lambda: self._mount.log.count(message) > before, message)
 
 
-RULES = {"strict-writes": ["strict-writes on"], "recommended": recommended_lines(over_servers=True)}
-
-
 @pytest.fixture
-def clients(request, cluster):
-    options = *RULES[request.param], "self-heal-daemon off"
-    return [Client(cluster, name, options) for name in ("one", "two")]
+def clients(cluster):
+    return [Client(cluster, name) for name in ("one", "two")]
 
 
-@pytest.mark.parametrize("clients", ["strict-writes", nightly("recommended")], indirect=True)
 def test_sqlite_loses_no_transaction_during_rolling_outages(clients):
     with ExitStack() as stack:
         clients[0].lose("c")
@@ -71,7 +66,6 @@ def test_sqlite_loses_no_transaction_during_rolling_outages(clients):
             assert database.execute("pragma integrity_check").fetchone() == ("ok",)
 
 
-@pytest.mark.parametrize("clients", [nightly("strict-writes"), "recommended"], indirect=True)
 def test_lock_excludes_other_mount_through_rolling_outages(clients):
     one, two = clients
     with open(one.path / "f", "w+b", buffering=0) as held, open(two.path / "f", "r+b", buffering=0) as other:
@@ -89,9 +83,8 @@ def test_lock_excludes_other_mount_through_rolling_outages(clients):
 
 
 def test_reads_do_not_wait_for_the_locks_of_a_silent_writer(cluster):
-    options = *RULES["recommended"], "self-heal-daemon off"
-    writer = cluster.client(*options, "post-op-delay-secs 600")
-    root = Client(cluster, "reader", options).path
+    writer = cluster.client(*OPTIONS, "post-op-delay-secs 600")
+    root = Client(cluster, "reader").path
     writer.mkdir("/d")
     writer.write_bytes("/d/f", b"text")
     writer.symlink("f", "/d/link")

@@ -8,21 +8,19 @@ import pytest
 
 from tests.support.cases import soak
 from tests.support.gluster.mounts import errno_of, mounted
-from tests.support.mirrors import recommended_lines
 from tests.support.partitions.cluster import REPLICAS, Cluster, mirror_spec
 from tests.support.partitions.notifications import drop_notifications
 
 MIRRORS = {
-    "default": ("ab", []),
-    "strict": (REPLICAS, ["strict-writes on"]),
-    "recommended": (REPLICAS, recommended_lines(over_servers=True)),
+    "blame": ("ab", ["strict-writes off"]),
+    "recommended": (REPLICAS, ["strict-writes on"]),
 }
 pytestmark = [pytest.mark.parametrize("rounds", [3, soak(40)]), pytest.mark.usefixtures("on_tmpfs")]
 
 
 @pytest.fixture(
     scope="module",
-    params=["default", "recommended", soak("strict"), soak("default, notified"), soak("strict, notified")],
+    params=["blame", "recommended", soak("blame, notified"), soak("recommended, notified")],
 )
 def volume(request, tmp_path_factory):
     """Two mount points, followed by the bricks."""

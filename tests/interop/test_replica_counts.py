@@ -10,7 +10,6 @@ import volgraph
 from tests.support.gluster.our_server import OurServer, our_server
 from tests.support.gluster.real_gluster import Gluster
 from tests.support.gluster.volfiles import replicate_volfile
-from tests.support.rules import blame_mirror
 from volgraph.translators import Afr, Client
 
 pytestmark = pytest.mark.anyio
@@ -32,7 +31,7 @@ def our_mirror(servers: list[OurServer]) -> Afr:
         Client(f"mirror-client-{number}", remote_host="127.0.0.1", remote_port=server.port, remote_subvolume="brick")
         for number, server in enumerate(servers)
     ]
-    return blame_mirror("mirror", clients, replicate="*:2", self_heal_daemon=False)
+    return Afr("mirror", clients, replicate="*:2", self_heal_daemon=False)
 
 
 async def test_glusterfs_client_uses_data_replicas_instead_of_arbiter(

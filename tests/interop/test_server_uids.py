@@ -60,9 +60,9 @@ def succeeds(*words):
     ("flags", "prefixes"),
     [
         pytest.param(["--recommended"], USERS, id="recommended"),
-        pytest.param([], USERS, id="default", marks=pytest.mark.nightly),
+        pytest.param(["--glusterfs-rules"], USERS, id="blame", marks=pytest.mark.nightly),
         pytest.param(["--recommended"], MIXED, id="recommended-mixed", marks=pytest.mark.nightly),
-        pytest.param([], MIXED, id="default-mixed", marks=pytest.mark.nightly),
+        pytest.param(["--glusterfs-rules"], MIXED, id="blame-mixed", marks=pytest.mark.nightly),
     ],
 )
 def test_rolling_restart_of_servers_with_different_uids(servers, flags, prefixes):

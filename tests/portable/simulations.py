@@ -10,7 +10,7 @@ from volgraph import testing
 from volgraph.testing.simulation import consistency
 from volgraph.translators import Afr
 
-RULES = {"default": Afr, "recommended": Afr.recommended}
+RULES = {"blame": partial(Afr, strict_writes=False), "recommended": Afr.recommended}
 BRICK = "volume {0}\n type storage/posix\n option directory /srv/{0}\nend-volume\n"
 MIRROR = "".join(map(BRICK.format, "ab")) + "volume mirror\n type cluster/afr\n subvolumes a b\nend-volume\n"
 STALE_READ = "0 one put x; 1 one loses b; 2 one put x; 3 two loses a; 5 two get x"
@@ -37,7 +37,7 @@ def scenes(examples, build):
 
 def failure():
     try:
-        testing.check_consistency(partial(Afr, "mirror"), copies=2, replay=STALE_READ)
+        testing.check_consistency(partial(RULES["blame"], "mirror"), copies=2, replay=STALE_READ)
     except testing.CheckFailed as error:
         return str(error)
 

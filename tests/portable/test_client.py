@@ -9,14 +9,13 @@ import pytest
 
 import volgraph
 from tests.support.cases import nightly_except
-from tests.support.mirrors import recommended_lines
 from tests.support.partitions.cluster import REPLICAS, volume_block
 from tests.support.protocol.authority import Authority
 from tests.support.scenarios import portable_client
 from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import host
 
-MODES = {"default": (), "recommended": recommended_lines(over_servers=True)}
+MODES = {"blame": ["strict-writes off"], "recommended": []}
 
 
 def tls_options(name):

@@ -9,10 +9,10 @@ import pytest
 
 import volgraph
 from tests.support.gluster.volfiles import client_volume, volume
-from tests.support.mirrors import mirror_volfile, recommended_lines
+from tests.support.mirrors import mirror_volfile
 from tests.support.partitions.cluster import mirror_spec
 from tests.support.releases.checkouts import CURRENT
-from tests.support.releases.volumes import first_and_last, free_ports, serving
+from tests.support.releases.volumes import RECOMMENDED_LINES, first_and_last, free_ports, serving
 from volgraph.testing import CheckFailed, check_application
 
 # --- versions ---------------------------------------------------------------------------------------------------------
@@ -28,7 +28,7 @@ with volgraph.open_sync(sys.argv[1], wait=60) as vol:
 @first_and_last("0.5.0")
 @pytest.mark.parametrize("stack", ["mirror", "served mirror", "brick", "served brick"])
 def test_version_from_release_still_matches(release, stack, tmp_path):
-    names, options = "abc" if stack.endswith("mirror") else "a", [*recommended_lines(), "self-heal-daemon off"]
+    names, options = "abc" if stack.endswith("mirror") else "a", RECOMMENDED_LINES
     ports = free_ports(names if stack.startswith("served") else "")
     for name in names:
         (tmp_path / name).mkdir()

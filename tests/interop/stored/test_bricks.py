@@ -14,11 +14,11 @@ import pytest
 import volgraph
 from tests.support.cluster.marks import lose_power_on_disk
 from tests.support.commands import command
-from tests.support.mirrors import mirror_volfile
 from tests.support.partitions.cluster import mirror_spec
 from tests.support.releases.checkouts import COMMITS, CURRENT
 from tests.support.releases.client import CRASH_STATUS
 from tests.support.releases.volumes import (
+    MIRROR,
     as_root,
     finding_codes,
     first_and_last,
@@ -35,10 +35,7 @@ NO_HEALER = "self-heal-daemon off"
 @pytest.fixture
 def pair(release, tmp_path):
     """The spec of a mirror of `a` and `b`, to which the release has written `/f`."""
-    bricks, spec = [tmp_path / name for name in "ab"], tmp_path / "pair.vol"
-    for brick in bricks:
-        brick.mkdir()
-    spec.write_text(mirror_volfile(*bricks, options=[NO_HEALER]))
+    spec = MIRROR.create(tmp_path, "auto")
     release.play((str(spec), (), [("write_bytes", "/f", b"data")]))
     return str(spec)
 

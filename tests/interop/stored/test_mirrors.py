@@ -34,6 +34,7 @@ from tests.support.releases.volumes import (
     serving,
     session,
     succeed,
+    unify,
     writes,
 )
 from volgraph.graph import ROOT_GFID, Call, Loc
@@ -48,10 +49,6 @@ def history(has_journal):
     if has_journal:
         return writes(OLD_FILES), CREATIONS + UPDATES + REMOVALS
     return writes(OLD_FILES) + REMOVALS, CREATIONS + UPDATES
-
-
-def unify(name, namespace, *children):
-    return volume(name, "cluster/unify", {"namespace": namespace, "scheduler": "rr"}, *children)
 
 
 PAIRS = afr("left", *"ab") + afr("right", *"cd")

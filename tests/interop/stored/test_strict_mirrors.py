@@ -15,7 +15,6 @@ from tests.support.cluster.marks import lose_power_on_disk
 from tests.support.commands import command
 from tests.support.gluster.real_gluster import free_port
 from tests.support.gluster.volfiles import client_volume, volume
-from tests.support.mirrors import recommended_lines
 from tests.support.partitions.cluster import mirror_spec
 from tests.support.partitions.relay import Relay
 from tests.support.releases.checkouts import CURRENT, since
@@ -25,6 +24,8 @@ from tests.support.releases.volumes import (
     BEFORE,
     NEW_FILES,
     OLD_FILES,
+    RECOMMENDED,
+    RECOMMENDED_LINES,
     Layout,
     as_root,
     assert_clean,
@@ -43,11 +44,8 @@ from tests.support.releases.volumes import (
 )
 from tests.support.waiting import wait_until
 from volgraph.fsspec import VolumeFileSystem
-from volgraph.translators.cluster.afr import recommended_options
 
-STRICT_OPTIONS = recommended_options(over_servers=False) | {"self-heal-daemon": "off"}
-STRICT = Layout(volume("mirror", "cluster/afr", STRICT_OPTIONS, *"abc"), ("a", "b", "c"), "a")
-SERVED_OPTIONS = *recommended_lines(), "self-heal-daemon off"
+STRICT = Layout(volume("mirror", "cluster/afr", RECOMMENDED, *"abc"), ("a", "b", "c"), "a")
 TERM_RECORD = struct.Struct(">BBHQQ")  # version, partial, holders, ballot, term; an intent may follow
 
 
@@ -160,7 +158,7 @@ def test_released_tie_is_not_decided_by_counting(release, tmp_path):
 def test_mirror_resized_by_release_has_its_new_members(release, tmp_path, run):
     def spec(names):
         bricks = "".join(volume(name, "storage/posix", {"directory": tmp_path / name}) for name in names)
-        (tmp_path / f"{names}.vol").write_text(bricks + volume("mirror", "cluster/afr", STRICT_OPTIONS, *names))
+        (tmp_path / f"{names}.vol").write_text(bricks + volume("mirror", "cluster/afr", RECOMMENDED, *names))
         return tmp_path / f"{names}.vol"
 
     for name in "abcd":
@@ -179,16 +177,14 @@ def test_mirror_resized_by_release_has_its_new_members(release, tmp_path, run):
 
 @pytest.mark.parametrize("version", since("0.3.0"))
 def test_stale_server_of_release_is_outvoted_and_healed(release, tmp_path, run):
-    """The spec gains its laggard-timeout with the upgrade, because 0.3.0 refuses that with strict-writes."""
     ports, spec = free_ports("abc"), tmp_path / "mirror.vol"
-    spec.write_text(mirror_spec(ports, *SERVED_OPTIONS))
+    spec.write_text(mirror_spec(ports, *RECOMMENDED_LINES))
     with serving(release, tmp_path, ports) as servers:
         release.play(session(spec, BEFORE))
         servers["c"].process.stop()
         release.play(session(spec, AFTER))
     assert files_on_bricks(tmp_path, "c")["a b/é1"] == OLD_FILES["a b/é1"]
 
-    spec.write_text(mirror_spec(ports, *recommended_lines(over_servers=True), "self-heal-daemon off"))
     with serving(CURRENT, tmp_path, {name: ports[name] for name in "bc"}):
         assert_whole(spec)
     with serving(CURRENT, tmp_path, ports):
@@ -208,7 +204,7 @@ def test_released_tree_opens_through_a_relay(release, tmp_path, run):
             yield
 
     ports, site_port, spec = free_ports("abc"), free_port(), tmp_path / "mirror.vol"
-    spec.write_text(mirror_spec(dict.fromkeys(ports, site_port), *SERVED_OPTIONS))
+    spec.write_text(mirror_spec(dict.fromkeys(ports, site_port), *RECOMMENDED_LINES))
     with tree(release):
         release.play(session(spec, BEFORE + AFTER))
 
@@ -231,13 +227,13 @@ with volgraph.open_sync(sys.argv[1], wait=60) as vol, vol.open("/f", "a") as fil
 def test_recovery_prefers_and_renews_released_receipt(release, tmp_path):
     """The release's append reaches only `b`, and its client dies while it waits to learn the outcome."""
     key, ports = "trusted.glusterfs.volgraph.receipt", free_ports("abc")
-    spec = mirror_spec(ports, *SERVED_OPTIONS)
+    spec = mirror_spec(ports, *RECOMMENDED_LINES)
     with serving(release, tmp_path, ports), ExitStack() as stack:
         release.play((spec, (), [("write_bytes", "/f", b"")]))
         links = {name: stack.enter_context(Relay(port)) for name, port in ports.items()}
         for name in "ac":
             links[name].cut_on(b"interrupted")
-        relayed = mirror_spec({name: link.port for name, link in links.items()}, *SERVED_OPTIONS)
+        relayed = mirror_spec({name: link.port for name, link in links.items()}, *RECOMMENDED_LINES)
         with release.running(PAUSED_APPEND, relayed) as client:
             wait_until(lambda: key in os.listxattr(tmp_path / "b/f") or client.has_exited(), "the receipt")
             client.stop(signal.SIGKILL)

@@ -90,9 +90,21 @@ BEFORE, AFTER = writes(OLD_FILES) + LINKS, CREATIONS + UPDATES + REMOVALS
 # --- specs ------------------------------------------------------------------------------------------------------------
 
 
+RECOMMENDED = {"strict-writes": "on", "strict-reads": "on", "self-heal-daemon": "off"}
+"""The recommended mirror as the releases spell it, without the background heal."""
+RECOMMENDED_LINES = tuple(f"{key} {value}" for key, value in RECOMMENDED.items())
+
+
 def afr(name, *children):
-    """Without the background heal, so that a test can read before any heal."""
+    """A mirror without a protocol option, which the releases store under the blame rules.
+
+    It has no background heal, so that a test can read before any heal.
+    """
     return volume(name, "cluster/afr", {"self-heal-daemon": "off"}, *children)
+
+
+def unify(name, namespace, *children):
+    return volume(name, "cluster/unify", {"namespace": namespace, "scheduler": "rr"}, *children)
 
 
 @dataclass(frozen=True)
