@@ -179,7 +179,7 @@ def test_remedy_is_reported_with_its_costs(spec, situation, column, options, cos
 
 
 def tree(*options):
-    sites = "".join(volume_block(site, "cluster/afr", options, site) for site in ("ab", "cd", "ef"))
+    sites = "".join(volume_block(site, "cluster/afr", [], site) for site in ("ab", "cd", "ef"))
     clients = "".join(client(name, f"{name}.invalid") for name in "abcdef")
     return clients + sites + volume_block("top", "cluster/afr", options, ["ab", "cd", "ef"])
 
@@ -204,10 +204,8 @@ def test_remedies_set_nothing_that_is_derived(spec, expected):
     assert {key for options in tried for key in options} == expected
 
 
-def test_tree_that_opts_out_is_made_strict_with_its_sites():
-    assert {name: {"strict-writes": "on"} for name in ("ab", "cd", "ef", "top")} in candidates(
-        tree(OPT_OUT), Column.LOST_WRITES
-    )
+def test_top_of_a_tree_that_opts_out_is_made_strict():
+    assert {"top": {"strict-writes": "on"}} in candidates(tree(OPT_OUT), Column.LOST_WRITES)
 
 
 def test_pair_with_a_finding_is_advised_to_add_a_replica():

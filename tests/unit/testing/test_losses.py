@@ -50,7 +50,7 @@ def test_holds_requires_quorum_at_every_level(tree: Tree, bricks: str, enough: b
         (TWO, [power_loss(5.0, "b")], inf),
         (FLATTENED, [power_loss(5.0, "a")], inf),
         (FLATTENED, [power_loss(5.0, "b"), power_loss(7.0, "d")], inf),
-        (FLATTENED, [power_loss(5.0, "b"), power_loss(6.0, "d"), power_loss(7.0, "f")], 7.0),
+        (FLATTENED, [power_loss(5.0, "a"), power_loss(6.0, "c"), power_loss(7.0, "e")], 7.0),
     ],
 )
 def test_change_may_be_undone_once_quorum_loses_it(tree: Tree, faults: Sequence[Fault], undone: float) -> None:

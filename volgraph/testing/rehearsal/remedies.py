@@ -55,10 +55,9 @@ def _strict_reads(afr: Afr) -> Options:
 
 @_for_mirrors
 def _strict_writes(afr: Afr) -> Options:
-    """Only for mirrors that opt out: no option makes another one strict. A tree needs the change in its sites too."""
+    """Only for mirrors that opt out: no option makes another one strict."""
     has_sites = any(isinstance(child, Afr) for child in afr.children)
-    is_site = any(isinstance(parent, Afr) for parent in afr.parents)
-    has_enough_replicas = has_sites or is_site or len(afr.children) >= STRICT_REPLICAS_MIN
+    has_enough_replicas = has_sites or len(afr.children) >= STRICT_REPLICAS_MIN
     return {"strict-writes": "on"} if afr.strict_writes is False and has_enough_replicas else {}
 
 
