@@ -3,7 +3,7 @@
 All problems are reported together in one `SpecError`. `check` validates a graph built in Python by the same rules.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from attrs import define, field
@@ -13,7 +13,7 @@ from volgraph.volspec.errors import PROBLEMS_MAX
 from volgraph.volspec.fill import COMMAND_REFUSED, NO_COMMANDS
 
 from . import options
-from .graph import Graph, children_first, exported_volume, sites_of, written_nodes
+from .graph import Graph, children_first, exported_volume, sites_of, written_below, written_nodes
 from .linking.placement import misplaced_nodes
 from .linking.redaction import record_parameters, secret_options
 from .linking.registry import ALIASES, DATA_LAYOUT_TYPES, KNOWN_TO_GLUSTERFS, USE_GLUSTERFS, Types
@@ -64,17 +64,17 @@ class SharedVolume(NamedTuple):
     hint: str
 
 
-def shared_volumes(nodes: Sequence[Translator]) -> Iterator[SharedVolume]:
-    """Find volumes that two `exclusive` nodes share. `nodes` come children first, as a graph has them.
+def shared_volumes(top: Translator) -> Iterator[SharedVolume]:
+    """Find volumes that two `exclusive` nodes share in the graph as it was written, before any site was flattened.
 
     Volumes below a shared one are not reported again.
     """
     owners: dict[Translator, Translator] = {}  # the nearest exclusive node above each node
-    for parent in reversed(nodes):
+    for parent in reversed(written_nodes(top)):
         owner = parent if parent.exclusive else owners.get(parent)
         if owner is None:
             continue
-        for child in parent.below:
+        for child in written_below(parent):
             first = owners.setdefault(child, owner)
             if first is not owner:
                 one, other = sorted((first.name, owner.name))
@@ -119,7 +119,7 @@ def check(graph: Graph) -> None:
             message = f"{node.type_name} does not take {len(node.children)} children"
             found.append((node, message, f"it takes {children_allowed(type(node))}"))
         found += [(node, message, hint) for _, message, hint in problems_of(node, known)]
-    found += [(each.parent, each.message, each.hint) for each in shared_volumes(graph.nodes)]
+    found += [(each.parent, each.message, each.hint) for each in shared_volumes(graph.top)]
     if found:
         raise SpecError(Problem(message, "<python>", None, node.name, hint) for node, message, hint in found)
 
@@ -226,7 +226,7 @@ class _Linker:
 
     def check_sharing(self, top: Translator) -> None:
         """Only the volumes below `top` count: a spec may describe alternatives over the same bricks."""
-        for parent, child, message, hint in shared_volumes(children_first(top)):
+        for parent, child, message, hint in shared_volumes(top):
             volume = self.spec.volumes[parent.name]
             word = next((each for each in volume.subvolumes if each.text == child.name), volume.name)
             self._problem(volume, word, message, hint)
