@@ -89,20 +89,22 @@ def complete(spec: Spec, host: str) -> None:
     - An afr accepts every brick. glusterd never starts a brick on the wrong disk, and it flags each brick that it adds
       or replaces for healing. An afr that also checked membership would quarantine those bricks until the operator
       accepted them, and could not start while one is down.
+    - An afr follows the blame rules, as GlusterFS's clients do. `afr-pending-xattr` implies that, if it is set.
     """
     spec.volumes.update({name: _completed(volume, host) for name, volume in spec.volumes.items()})
 
 
 def _completed(volume: Volume, host: str) -> Volume:
-    missing = {
-        "protocol/client": ("remote-host", host),
-        "cluster/afr": ("known-children", "off"),
-        "cluster/replicate": ("known-children", "off"),
-    }
-    key, value = missing.get(volume.type.text, ("", ""))
-    if not key or key in volume.option_map:
-        return volume
-    return attrs.evolve(volume, options=(*volume.options, Option(Word(key), Word(value))))
+    written = volume.option_map
+    implied: dict[str, str] = {}
+    if volume.type.text == "protocol/client":
+        implied["remote-host"] = host
+    elif volume.type.text in ("cluster/afr", "cluster/replicate"):
+        implied["known-children"] = "off"
+        if "afr-pending-xattr" not in written:
+            implied["strict-writes"] = "off"
+    missing = [Option(Word(key), Word(value)) for key, value in implied.items() if key not in written]
+    return attrs.evolve(volume, options=(*volume.options, *missing))
 
 
 # --- the translator ---------------------------------------------------------------------------------------------------
