@@ -48,13 +48,13 @@ def test_site_is_recognized_below_wrappers():
         blame_mirror("top", clients("a:1", "a:1", "b:1")),
         blame_mirror("top", [blame_mirror(name, [Memory(f"{name}1"), Memory(f"{name}2")]) for name in "abc"]),
     ],
-    ids=["loopback", "local", "default", "tree of mirrors"],
+    ids=["loopback", "local", "blame", "tree of mirrors"],
 )
 def test_other_mirrors_get_no_warning(top):
     assert warnings_of(top) == []
 
 
-def test_only_the_nearest_default_mirror_above_strict_ones_warns():
+def test_only_the_nearest_blame_mirror_above_strict_ones_warns():
     (warning,) = warnings_of(blame_mirror("top", [blame_mirror("middle", [strict("a"), strict("b")]), Memory("c")]))
 
     assert warning.startswith("volume middle: ")
@@ -73,8 +73,9 @@ def test_served_strict_mirror_is_matched_by_port_and_name(export, port, count):
     assert [warning.partition(":")[0] for warning in nesting_warnings(top, [server])] == ["volume middle"] * count
 
 
-def test_refusal_of_strict_over_mirrors_hints_at_one_mirror():
+def test_refusal_of_strict_over_sites_that_opt_out_hints_at_one_mirror():
+    sites = [blame_mirror(name, [Memory(f"{name}1"), Memory(f"{name}2")]) for name in "abc"]
     with pytest.raises(volgraph.SpecError) as raised:
-        warnings_of(Afr.recommended("top", [*map(strict, "abc")]))
+        warnings_of(Afr.recommended("top", sites))
 
     assert {problem.hint for problem in raised.value.problems} == {HINT}

@@ -15,7 +15,11 @@ from volgraph.graph.runtime import stalls
 from volgraph.testing.runtime.loop import run
 from volgraph.translators.protocol.client import client
 
-MODES = {"default": {}, "strict-reads": {"strict_reads": True}, "strict-writes": {"strict_writes": True}}
+MODES = {
+    "blame": {},
+    "strict-reads": {"strict_reads": True},
+    "strict-writes": {"strict_writes": True},
+}
 STACKS = {**MODES, "nested": {"nested": True, "skews": (30, -30, 90, 0)}, "by-client": {"read_hash_mode": 2}}
 
 
@@ -33,7 +37,7 @@ def test_scrub_does_not_move_mtime_to_slowest_clock(stack):
     assert simulate(partial(mtime_shift_by_scrub, **STACKS[stack])) == 0
 
 
-@pytest.mark.parametrize("mode", ["default", "strict-writes"])
+@pytest.mark.parametrize("mode", ["blame", "strict-writes"])
 @pytest.mark.parametrize(
     ("skews", "is_noted"), [((0, 1.9, 1), False), ((0, 0, -2.2), True), ((1.5, 0, -1.5), True), ((9, 9, 9), True)]
 )

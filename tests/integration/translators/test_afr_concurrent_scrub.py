@@ -7,10 +7,11 @@ import pytest
 
 from tests.support.cases import nightly
 from tests.support.protocol.distant_mirror import MIB, elapsed, mirror, served, simulate, source_tree
+from tests.support.rules import blame_mirror
 from tests.support.stack_matrix import Stack
 from tests.support.waiting import until
 from volgraph.graph import State, Translator
-from volgraph.translators import Afr, Memory
+from volgraph.translators import Memory
 from volgraph.translators.cluster.afr.default.heal import sweep
 from volgraph.translators.cluster.afr.default.heal.scrub import COMPARISONS_MAX
 from volgraph.translators.cluster.afr.mirror.heal.history import ScrubCursor
@@ -36,7 +37,7 @@ def watched_bricks():
 
 
 def nested(clients):
-    return mirror([Afr("pair", [Memory("x"), Memory("y")], self_heal_daemon=False), *clients])
+    return mirror([blame_mirror("pair", [Memory("x"), Memory("y")], self_heal_daemon=False), *clients])
 
 
 @pytest.mark.parametrize("top", [mirror, nightly(nested)])

@@ -18,7 +18,7 @@ from volgraph.translators import Afr, Posix
 from volgraph.translators.storage.posix.disk.handles import DIRECTORIES_MIN
 from volgraph.translators.storage.posix.fops.context import ObjectResolver
 
-pytestmark = [pytest.mark.anyio, pytest.mark.parametrize("strict", [False, True], ids=["default", "strict"])]
+pytestmark = [pytest.mark.anyio, pytest.mark.parametrize("strict", [False, True], ids=["blame", "strict"])]
 
 
 @pytest.fixture

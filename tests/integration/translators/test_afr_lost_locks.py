@@ -1,4 +1,4 @@
-"""A repair by the default protocol stops when a replica has returned without its lock."""
+"""A repair under the blame rules stops when a replica has returned without its lock."""
 
 import errno
 import shutil

@@ -22,7 +22,7 @@ from volgraph.translators.cluster.afr.mirror import superblock
 from volgraph.translators.cluster.afr.mirror.membership import monitor
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
-both_kinds = pytest.mark.parametrize("kind", [Afr.recommended, Afr], ids=["recommended", "default"])
+both_kinds = pytest.mark.parametrize("kind", [Afr.recommended, blame_mirror], ids=["recommended", "blame"])
 
 
 class Site:
@@ -60,7 +60,7 @@ def client(name, host):
     return Client(name, remote_host=host, remote_port=PORT, remote_subvolume=host)
 
 
-def mirror(name, hosts, replicas=None, kind=Afr, **options):
+def mirror(name, hosts, replicas=None, kind=blame_mirror, **options):
     return kind(name, [*map(client, replicas or hosts, hosts, strict=False)], **{"self_heal_daemon": False, **options})
 
 

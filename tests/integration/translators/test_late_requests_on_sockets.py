@@ -6,13 +6,14 @@ import anyio
 import pytest
 
 import volgraph
+from tests.support.rules import blame_mirror
 from volgraph.graph import State, Translator, host
 from volgraph.translators import Afr, Client, Posix, Server
 
 pytestmark = pytest.mark.anyio
 
 
-@pytest.mark.parametrize("mirror", [Afr.recommended, Afr], ids=["recommended", "default"])
+@pytest.mark.parametrize("mirror", [Afr.recommended, blame_mirror], ids=["recommended", "blame"])
 async def test_delayed_write_is_refused_after_a_reconnect(mirror, tmp_path):
     errnos, servers, links = [], [], []
 

@@ -21,7 +21,7 @@ from volgraph.translators import Afr, Memory, Posix
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time(autojump=False)]
 
-both_protocols = pytest.mark.parametrize("strict", [False, True], ids=["default", "strict"])
+both_protocols = pytest.mark.parametrize("strict", [False, True], ids=["blame", "strict"])
 
 
 class CountingDisk(HangingDisk):

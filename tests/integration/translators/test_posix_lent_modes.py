@@ -27,7 +27,7 @@ def run_as_user(scenario):
 
 
 @pytest.mark.parametrize("stack", ["local", "served"])
-@pytest.mark.parametrize("strict", [False, True], ids=["default", "strict"])
+@pytest.mark.parametrize("strict", [False, True], ids=["blame", "strict"])
 def test_heal_copies_original_modes(strict, stack):
     modes = {f"{age}-f{mode:o}": mode for age in ("old", "new") for mode in FILE_MODES}
     modes |= {f"{age}-d{mode:o}": mode for age in ("old", "new") for mode in DIRECTORY_MODES}

@@ -361,7 +361,7 @@ def test_scrub_repairs_flipped_bytes_on_a_disk(cipher, tmp_path, later):
 
 
 def test_encrypted_mirror_is_converted_and_accepts_a_new_disk(cipher, tmp_path):
-    with volgraph.open_sync(write_spec(tmp_path, [])) as vol:
+    with volgraph.open_sync(write_spec(tmp_path, ["strict-writes off"])) as vol:
         vol.write_bytes("/f", TEXT)
         vol.write_bytes("/sparse", b"start")
         vol.truncate("/sparse", 1 << 26)
@@ -378,5 +378,5 @@ def test_encrypted_mirror_is_converted_and_accepts_a_new_disk(cipher, tmp_path):
             file.write(b"end")
             assert file.pread(9, 1 << 26) == b"end"
         assert vol.health().verdict == "healthy"
-    assert anyio.run(volgraph.convert, write_spec(tmp_path, [])) == ["mirror"]
+    assert anyio.run(volgraph.convert, write_spec(tmp_path, ["strict-writes off"])) == ["mirror"]
     assert decrypted(tmp_path / "a") == {"f": TEXT}

@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager, contextmanager
 import pytest
 
 import volgraph
+from tests.support.rules import blame_mirror
 from tests.support.simulation.steady import counting_shortcuts
 from volgraph.testing import simulated
 from volgraph.translators import Afr, Posix
@@ -65,11 +66,11 @@ READS = {
 
 
 @pytest.mark.parametrize("name", READS)
-async def test_read_costs_about_as_much_as_under_the_default_rules(tmp_path, name):
+async def test_read_costs_about_as_much_as_under_the_blame_rules(tmp_path, name):
     operation, factor = READS[name]
     for owner in ("the one that created the files", "the next one"):
         strict = await calls_of(tmp_path / "strict", Afr.recommended, operation)
-        assert strict <= factor * await calls_of(tmp_path / "default", Afr, operation), owner
+        assert strict <= factor * await calls_of(tmp_path / "blame", blame_mirror, operation), owner
 
 
 async def test_first_read_of_a_new_file_checks_no_terms(tmp_path):

@@ -18,7 +18,7 @@ async def test_listing_of_rewritten_files_needs_no_lookup_per_entry(page_bytes, 
     lookups, lookup = [], Memory.lookup
     monkeypatch.setattr(Memory, "lookup", lambda *args: lookups.append(args) or lookup(*args))
     monkeypatch.setattr("volgraph.translators.storage.memory.entry_ops.LISTING_BYTES_MAX", page_bytes)
-    mirror = strict_mirror([Memory(name) for name in "abc"], strict_reads=True, read_subvolume="to-a")
+    mirror = strict_mirror([Memory(name) for name in "abc"], read_subvolume="to-a")
     async with volgraph.open(mirror) as vol:
         await vol.mkdir("/d")
         for data, offline_afterwards in (b"old", 0), (b"newer", None):

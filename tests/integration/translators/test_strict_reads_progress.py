@@ -22,8 +22,6 @@ from volgraph.translators.cluster.afr.strict.holds import Hold
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
-both_read_modes = pytest.mark.parametrize("strict_reads", [False, True], ids=["ordinary", "strict"])
-
 
 async def gfid_of(top, name):
     return (await top.lookup(Call(), Loc(parent=ROOT_GFID, name=name))).iatt.gfid
@@ -62,9 +60,8 @@ async def read_everything(vol):
 # --- beside a heal ----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("strict_reads", [nightly(False), True], ids=["ordinary", "strict"])
-async def test_both_clients_read_while_a_scrub_pauses_after_each_comparison_and_record(strict_reads):
-    async with shared_mirror(strict_writes=True, strict_reads=strict_reads) as shared:
+async def test_both_clients_read_while_a_scrub_pauses_after_each_comparison_and_record():
+    async with shared_mirror(strict_writes=True) as shared:
         await leave_c_stale(shared.clients[0])
         waits = []
 
@@ -94,7 +91,7 @@ async def test_read_that_has_queued_behind_a_writer_does_not_wait_for_the_scrub_
         await anyio.sleep(seconds)
         return await real(*args)
 
-    async with shared_mirror(clients=3, strict_writes=True, strict_reads=True) as shared:
+    async with shared_mirror(clients=3, strict_writes=True) as shared:
         writer, healer, reader = shared.clients
         await writer.vol.write_bytes("/f", b"old")
         await anyio.sleep(5)
@@ -172,11 +169,9 @@ async def write_and_lose_power(s, victims, unsynced=b""):
     await anyio.sleep(5)
 
 
-@pytest.mark.parametrize(("strict_reads", "offline"), [(False, ""), (True, ""), (False, "c")])
-async def test_attributes_after_a_power_loss_need_no_file_data(strict_reads, offline):
-    async with strict_volume(strict_reads=strict_reads) as s:
+async def test_attributes_after_a_power_loss_need_no_file_data():
+    async with strict_volume() as s:
         await write_and_lose_power(s, "abc")
-        await s.cut(offline)
         for link in s.links.values():
             link.watch(lambda _: OK)
 
@@ -189,7 +184,7 @@ async def test_attributes_after_a_power_loss_need_no_file_data(strict_reads, off
 
 
 async def test_strict_stat_is_not_contradicted_by_a_holder_that_has_kept_its_power():
-    async with strict_volume(strict_reads=True) as s:
+    async with strict_volume() as s:
         await write_and_lose_power(s, "ab", unsynced=b"more")
         await s.cut("c")
         size = (await s.vol.stat("/f")).st_size
@@ -211,10 +206,9 @@ async def test_stat_recovers_copies_that_disagree():
 # --- removed objects --------------------------------------------------------------------------------------------------
 
 
-@both_read_modes
 @pytest.mark.parametrize("remover", [0, 1], ids=["same client", "other client"])
-async def test_open_objects_answer_fstat_after_their_removal_and_the_sweep(strict_reads, remover):
-    async with shared_mirror(strict_writes=True, strict_reads=strict_reads) as shared:
+async def test_open_objects_answer_fstat_after_their_removal_and_the_sweep(remover):
+    async with shared_mirror(strict_writes=True) as shared:
         client, vol = shared.clients[0], shared.clients[remover].vol
         for name in "123":
             await vol.mkdir(f"/d{name}")
@@ -240,14 +234,11 @@ async def test_open_objects_answer_fstat_after_their_removal_and_the_sweep(stric
                 await step()
                 iatts = [(await top.fstat(Call(), fd)).iatt for fd in (d1, d2, f1, f2)]
                 assert [each.is_dir or each.size for each in iatts] == [True, True, 4, 4]
-                if strict_reads or not remover:
-                    assert {each.nlink for each in iatts} == {0}
-            assert {each.nlink for each in iatts} == {0}
+                assert {each.nlink for each in iatts} == {0}
 
 
-@both_read_modes
-async def test_removed_objects_answer_fstat_after_all_connections_were_lost_in_turn(strict_reads):
-    async with shared_mirror(clients=1, strict_writes=True, strict_reads=strict_reads) as shared:
+async def test_removed_objects_answer_fstat_after_all_connections_were_lost_in_turn():
+    async with shared_mirror(clients=1, strict_writes=True) as shared:
         (client,) = shared.clients
         await client.vol.mkdir("/d")
         file = await client.vol.open("/f", "w+")
@@ -272,9 +263,8 @@ async def test_removed_objects_answer_fstat_after_all_connections_were_lost_in_t
 # --- while a replica comes or goes ------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("strict_reads", [False, pytest.param(True, marks=pytest.mark.soak)])
 @pytest.mark.parametrize("event", [nightly("a leaves"), "c returns"])
-async def test_reads_and_a_sweep_survive_a_membership_change_at_any_request(strict_reads, event):
+async def test_reads_and_a_sweep_survive_a_membership_change_at_any_request(event):
     def interrupt(s, countdown, moment):
         if next(countdown):
             return OK
@@ -282,7 +272,7 @@ async def test_reads_and_a_sweep_survive_a_membership_change_at_any_request(stri
         return REQUEST_LOST if event == "a leaves" else OK
 
     for ordinal in itertools.count():
-        async with strict_volume(strict_reads=strict_reads) as s:
+        async with strict_volume() as s:
             await s.vol.write_bytes("/removed", b"")
             await leave_c_stale(s)
             await s.vol.unlink("/removed")
@@ -300,7 +290,7 @@ async def test_reads_and_a_sweep_survive_a_membership_change_at_any_request(stri
 
 # --- planted bugs -----------------------------------------------------------------------------------------------------
 
-reads_beside_scrub = partial(test_both_clients_read_while_a_scrub_pauses_after_each_comparison_and_record, True)
+reads_beside_scrub = test_both_clients_read_while_a_scrub_pauses_after_each_comparison_and_record
 
 PLANTED = {
     "a heal flags the current copies": (
@@ -332,7 +322,7 @@ PLANTED = {
     ),
     "attributes wait for the data": (
         returning(rules, "attribute_witnesses", ()),
-        partial(test_attributes_after_a_power_loss_need_no_file_data, True, ""),
+        test_attributes_after_a_power_loss_need_no_file_data,
     ),
     "a strict stat disregards an offline holder": (
         wrapping(rules, "attribute_witnesses", lambda real, copies, replicas, *_: real(copies, replicas, False)),
@@ -341,7 +331,7 @@ PLANTED = {
     "witnesses need not agree": (returning(reads.Reader, "_digest"), test_stat_recovers_copies_that_disagree),
     "a removed object has no attributes": (
         partial(mock.patch.object, reads.Reader, "stat_removed", side_effect=OSError(errno.ESTALE, "removed")),
-        partial(test_open_objects_answer_fstat_after_their_removal_and_the_sweep, True, 0),
+        partial(test_open_objects_answer_fstat_after_their_removal_and_the_sweep, 0),
     ),
 }
 

@@ -42,7 +42,7 @@ async def with_replaced_disk(disk, stale=""):
 @pytest.mark.parametrize("disk", ["new", "restored"])
 async def test_accepted_disk_votes_only_once_it_is_filled(disk, stale):
     stores, tree = await with_replaced_disk(disk, stale)
-    async with strict_volume(stores, strict_reads=True) as s:
+    async with strict_volume(stores) as s:
         await s.vol.admin.accept("c", anyway=False)
         assert "resyncing" in await s.codes()
         await s.cut("a")

@@ -16,7 +16,7 @@ from volgraph.translators import Memory
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
-@pytest.fixture(params=["default", "strict", soak("nested")])
+@pytest.fixture(params=["blame", "strict", soak("nested")])
 def kind(request):
     return {"strict": request.param == "strict", "nested": request.param == "nested"}
 

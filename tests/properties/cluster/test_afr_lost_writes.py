@@ -13,7 +13,7 @@ from volgraph.translators.cluster.afr.mirror import unsynced
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
-@pytest.fixture(params=["default", "strict", soak("nested")])
+@pytest.fixture(params=["blame", "strict", soak("nested")])
 def kind(request):
     return {"strict": request.param == "strict", "nested": request.param == "nested"}
 
@@ -48,7 +48,7 @@ async def test_second_power_loss_of_suspect_servers_is_reported(kind):
         await assert_fails_once(file)
 
 
-@pytest.mark.parametrize("kind", ["default", "strict", "nested"], indirect=True)
+@pytest.mark.parametrize("kind", ["blame", "strict", "nested"], indirect=True)
 async def test_loss_is_reported_although_another_client_healed_first(kind):
     async with open_file(**kind) as (hosts, _, file):
         await append_and_idle(file)

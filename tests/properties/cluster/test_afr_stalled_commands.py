@@ -13,6 +13,7 @@ import pytest
 import volgraph
 from tests.support.cases import nightly, soak
 from tests.support.gluster.volfiles import volume
+from tests.support.rules import BLAME, STRICT
 from volgraph import testing
 from volgraph.graph import ReplyFuture, Translator
 from volgraph.translators import Client, Memory, Server
@@ -72,8 +73,7 @@ class World:
             volume(name, "test/link", {"remote-host": name, "remote-subvolume": name, **timeout}) for name in names
         ]
         options = {"self-heal-daemon": "off", "read-subvolume": prefer, "quorum-type": "auto"}
-        if is_strict:
-            options |= {"strict-writes": "on", "strict-reads": "on", "laggard-timeout": 2}
+        options |= STRICT if is_strict else BLAME
         spec = "".join(links) + volume("mirror", "cluster/afr", options, *names)
         seams = testing.simulated(self._seed, host, self.network)
         types = {"test/link": self._stalling_link() if host == FIRST else Client}

@@ -9,6 +9,7 @@ import attrs
 import pytest
 
 import volgraph
+from tests.support.rules import blame_mirror
 from volgraph import testing
 from volgraph.translators import Afr, Client, Memory, Posix, Server
 from volgraph.translators.base import ChangeHook
@@ -90,7 +91,7 @@ async def check_outages(mirror, bricks, is_served, seed):
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(each, marks=pytest.mark.nightly) for each in range(1, 8))])
 @pytest.mark.parametrize("place", ["client", "server", "disk"])
-@pytest.mark.parametrize("mirror", [Afr.recommended, Afr], ids=["recommended", "default"])
+@pytest.mark.parametrize("mirror", [Afr.recommended, blame_mirror], ids=["recommended", "blame"])
 def test_growth_adds_up_through_outages_and_heals(mirror, place, seed, tmp_path):
     def brick(name):
         (tmp_path / name).mkdir()

@@ -1,4 +1,4 @@
-"""Under the default rules, the blame for a missed change is as durable as the change."""
+"""Under the blame rules, the blame for a missed change is as durable as the change."""
 
 import os
 from functools import partial
@@ -6,11 +6,12 @@ from functools import partial
 import pytest
 
 import volgraph
+from tests.support.rules import blame_mirror
 from volgraph import Translator, testing
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc
-from volgraph.translators import Afr, Memory
+from volgraph.translators import Memory
 
-default_mirror = partial(Afr, "mirror")
+mirror = partial(blame_mirror, "mirror")
 
 
 @pytest.mark.parametrize(
@@ -19,7 +20,7 @@ default_mirror = partial(Afr, "mirror")
 def test_blame_for_a_missed_fsync_survives_power_loss(fault):
     scene = f"{fault}; 2 a power; 2 b power; 2 c power"
 
-    assert not testing.check_consistency(default_mirror, copies=3, replay=scene).errors
+    assert not testing.check_consistency(mirror, copies=3, replay=scene).errors
 
 
 @pytest.mark.parametrize("server", "ac")
@@ -37,7 +38,7 @@ def test_blame_for_a_missed_synchronous_write_survives_power_loss(server):
         assert await vol.read_bytes("/file") == b"new"
 
     replay = f"one@1 crash {server} 100s; one@999999 power abc 1s"
-    assert testing.check_application(scenario, default_mirror, clients=1, replay=replay).faults.total() == 2
+    assert testing.check_application(scenario, mirror, clients=1, replay=replay).faults.total() == 2
 
 
 @pytest.mark.anyio
@@ -51,7 +52,7 @@ async def test_fdatasync_is_a_full_sync_while_a_replica_is_blamed(is_degraded, d
             return await self.child.fsync(call, fd, datasync)
 
     a = Memory("a")
-    async with volgraph.open(default_mirror([a, SyncRecorder("b", [Memory("disk")]), Memory("c")])) as vol:
+    async with volgraph.open(mirror([a, SyncRecorder("b", [Memory("disk")]), Memory("c")])) as vol:
         await vol.put("/file", b"old")
         if is_degraded:
             a.crash()

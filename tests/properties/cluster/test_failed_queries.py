@@ -341,7 +341,7 @@ async def test_blank_disk_is_not_filled_from_stale_replicas(stack):
 @pytest.mark.parametrize(
     ("stack", "blank", "offline", "refusal"),
     [(mirror_of_three, "a", "c", errno.ENOTCONN), (strict_mirror, "ac", "", errno.ENODATA)],
-    ids=["default", "strict"],
+    ids=["blame", "strict"],
 )
 async def test_blank_disk_is_not_filled_from_a_minority(stack, blank, offline, refusal):
     async def is_accepted(vol):

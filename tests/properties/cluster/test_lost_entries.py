@@ -11,7 +11,7 @@ import pytest
 import volgraph
 from tests.support.cases import soak
 from tests.support.cluster.lost_syncs import IDLE_SECONDS, errno_of, open_file
-from tests.support.rules import STRICT
+from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc
 from volgraph.graph.xdata import SYNC_DIR_ONLY_KEY
 from volgraph.testing import simulated
@@ -20,17 +20,16 @@ from volgraph.translators.features.follow.state import new_volume_id
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
-RECOMMENDED = {key.replace("-", "_"): value for key, value in STRICT.items()}
 KINDS = {
-    "recommended": {"strict": RECOMMENDED.pop("strict_writes"), **RECOMMENDED},
-    "default": {},
+    "recommended": {"strict": True},
+    "blame": {},
     "unshared": {"eager_entry_lock": "off"},
     "nested": {"nested": True},
     "brick": {"via": "server"},
     "gateways": {"via": "gateways"},
     "strict-gateways": {"via": "gateways", "strict": True},
 }
-MIRRORS = ["recommended", "default", soak("unshared"), soak("nested")]
+MIRRORS = ["recommended", "blame", soak("unshared"), soak("nested")]
 mirrors = pytest.mark.parametrize("kind", MIRRORS)
 every_kind = pytest.mark.parametrize("kind", [*MIRRORS, "brick", "strict-gateways", soak("gateways")])
 ONCE, NEVER = [errno.EIO, 0], [0, 0]
@@ -82,7 +81,7 @@ async def test_fsync_fails_once_after_all_servers_lost_power(kind, change):
         assert await two_fsyncs(vol) == ONCE
 
 
-@pytest.mark.parametrize("make", [Afr.recommended, Afr])
+@pytest.mark.parametrize("make", [Afr.recommended, blame_mirror])
 async def test_change_under_an_eager_lock_on_local_bricks_is_tracked(make):
     bricks = [Memory(name) for name in "abc"]
     async with volgraph.open(mirror := make("mirror", bricks), seams=simulated(1)) as vol:
@@ -190,7 +189,7 @@ async def test_fsync_fails_without_the_only_holder(kind, holder):
 
 
 async def test_change_beside_a_slow_fsync_stays_tracked(monkeypatch):
-    async with cluster("default") as (hosts, vol):
+    async with cluster("blame") as (hosts, vol):
         client = type(vol.graph.top.children[0])
         send = client.fsyncdir
 
@@ -258,7 +257,7 @@ async def test_sweep_of_a_file_from_a_later_era_is_no_loss_in_the_root():
         assert await two_fsyncs(vol) == NEVER
 
 
-@pytest.mark.parametrize("kind", ["recommended", "default"])
+@pytest.mark.parametrize("kind", ["recommended", "blame"])
 @pytest.mark.parametrize("seed", [*range(4), *map(soak, range(4, 100))])
 async def test_successful_fsync_means_that_no_change_was_lost(kind, seed):
     rng = random.Random(seed)

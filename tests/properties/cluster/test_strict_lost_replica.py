@@ -80,7 +80,7 @@ def trial(call, fault, first, has_objects):
     """Return the number of requests to b, and what a and b serve afterwards."""
 
     async def main():
-        async with strict_volume(strict_reads=True) as s:
+        async with strict_volume() as s:
             await leave_a_stale(s, has_objects)
             async with s.vol.open("/d/f", "r+") as file, s.vol.open("/d/f", "a") as log:
                 requests = count()
@@ -112,7 +112,7 @@ def test_call_succeeds_and_is_applied_once(call, fault, has_objects, step):
 @pytest.mark.parametrize("offline", ["", "a"])
 def test_change_that_fits_on_no_majority_fails_and_leaves_everything_readable(call, offline):
     async def main():
-        async with strict_volume(strict_reads=True) as s:
+        async with strict_volume() as s:
             await leave_a_stale(s)
             before = await contents(s.vol)
             await s.cut(offline)

@@ -101,7 +101,7 @@ def test_unify_matches_single_brick_or_gives_enotconn_during_outages(history: li
 
 
 MEMBERS = {
-    "default mirror": lambda name: blame_mirror(name, [Memory(name + each) for each in "ab"]),
+    "blame mirror": lambda name: blame_mirror(name, [Memory(name + each) for each in "ab"]),
     "recommended mirror": lambda name: Afr.recommended(name, [Memory(name + each) for each in "abc"]),
     "distribute": lambda name: Distribute(name, [Memory(name + each) for each in "abc"]),
     "shard": lambda name: Shard(name, [Memory(name + "a")]),

@@ -8,13 +8,14 @@ import pytest
 
 import volgraph
 from tests.support.late_wrappers import Delay, Queue, Retry, RetryAnything
+from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_LOC, Call, ChildUp, ReplyFuture, State, Translator, host
 from volgraph.testing import LATE, OK, FaultInjector
 from volgraph.translators import Afr, Memory
 from volgraph.translators.base import Files
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
-both_mirrors = pytest.mark.parametrize("mirror", [Afr.recommended, Afr], ids=["recommended", "default"])
+both_mirrors = pytest.mark.parametrize("mirror", [Afr.recommended, blame_mirror], ids=["recommended", "blame"])
 
 
 async def test_empty_wrapper_adds_no_code_to_a_fop():

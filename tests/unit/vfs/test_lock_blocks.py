@@ -7,6 +7,7 @@ import anyio
 import pytest
 
 import volgraph
+from tests.support.rules import blame_mirror
 from tests.support.waiting import wait_until
 from volgraph.graph import State, host
 from volgraph.translators import Afr, Memory, Trash
@@ -15,7 +16,7 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 STACKS = {
     "recommended": lambda: Afr.recommended("mirror", [Memory(name) for name in "abc"]),
-    "default": lambda: Afr("mirror", [Memory(name) for name in "ab"]),
+    "blame": lambda: blame_mirror("mirror", [Memory(name) for name in "ab"]),
     "brick": lambda: Memory("disk"),
 }
 

@@ -258,7 +258,7 @@ def test_copy_is_judged_as_a_whole(link, tmp_path):
         assert is_refused(vol.copy_in, tmp_path, "/to")
 
 
-@pytest.mark.parametrize("mirror", [Afr.recommended, Afr], ids=["recommended", "default"])
+@pytest.mark.parametrize("mirror", [Afr.recommended, blame_mirror], ids=["recommended", "blame"])
 @pytest.mark.parametrize("method", CHANGES)
 async def test_mirror_records_every_change_that_it_sends(method, mirror):
     links = [FaultInjector(name, [Memory(f"{name}-disk")]) for name in "abc"]

@@ -289,10 +289,9 @@ async def test_write_in_place_during_the_upload_is_a_conflict(mirror, data, late
 
 
 CANNOT_CHECK = {
-    "default mirror": lambda: memory_mirror("abc", quorum_type="auto"),
-    "plain reads": lambda: memory_mirror("abc", strict_writes=True),
-    "unify of default mirror": lambda: Unify("pool", [Memory("c"), memory_mirror("ab")], namespace=Memory("names")),
-    "unify with default namespace": lambda: Unify("pool", [Memory("c")], namespace=memory_mirror("ab")),
+    "blame mirror": lambda: memory_mirror("abc", quorum_type="auto"),
+    "unify of blame mirror": lambda: Unify("pool", [Memory("c"), memory_mirror("ab")], namespace=Memory("names")),
+    "unify with blame namespace": lambda: Unify("pool", [Memory("c")], namespace=memory_mirror("ab")),
     "distribute": lambda: Distribute("pool", [Memory("a"), Memory("b")]),
     "plugin": lambda: Opaque("plugin", [recommended_memory_mirror()]),
     "plugin that drops xdata": lambda: DropsXdata("plugin", [recommended_memory_mirror()]),

@@ -10,13 +10,14 @@ import pytest
 
 import volgraph
 from tests.support.cluster.unify_bench import FaultyBrick
+from tests.support.rules import blame_mirror
 from volgraph import testing
 from volgraph.graph import ROOT_GFID, Call, Loc, Translator, outcome_unknown
 from volgraph.translators import Afr, Distribute, Memory, Unify
 
 STACKS = {
     "recommended": partial(Afr.recommended, "top"),
-    "afr": partial(Afr, "top"),
+    "afr": partial(blame_mirror, "top"),
     "distribute": partial(Distribute, "top"),
     "unify": lambda children: Unify("top", children[1:], namespace=children[0]),
 }

@@ -4,6 +4,7 @@ import anyio
 import pytest
 
 import volgraph
+from tests.support.rules import blame_mirror
 from volgraph import Graph, Seams, Translator
 from volgraph.testing.runtime.network import SimNetwork
 from volgraph.translators import Afr, Client, DelayGen, Memory, Server
@@ -42,7 +43,7 @@ class SlowOldData(Translator):
 
 
 @pytest.mark.parametrize(
-    "build", [Afr.recommended, Afr, lambda _, clients: clients[0]], ids=["recommended", "default", "client"]
+    "build", [Afr.recommended, blame_mirror, lambda _, clients: clients[0]], ids=["recommended", "blame", "client"]
 )
 async def test_cancelled_write_never_lands_after_the_next_one(build):
     network = SimNetwork(seed=1, delay=(0.01, 0.01))

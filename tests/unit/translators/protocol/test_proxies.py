@@ -33,7 +33,7 @@ async def count(node, key=CLIENTS_KEY):
     return int((await node.getxattr(CALL, ROOT_LOC, key)).values[key])
 
 
-# --- clients that follow the default rules ----------------------------------------------------------------------------
+# --- clients that follow the blame rules ------------------------------------------------------------------------------
 
 
 @through
