@@ -50,6 +50,13 @@ def test_volgraph_and_glusterfs_share_files_on_replicated_volume(photos: Volume,
         assert sorted(vol.listdir("/")) == sorted(os.listdir(mount.path)) == ["ours", "theirs"]
 
 
+def test_replicated_volume_is_neither_strict_nor_guarded(photos: Volume) -> None:
+    with volgraph.open_sync(photos.url) as vol:
+        (afr,) = vol.graph.find(Afr)
+        assert (afr.is_strict, afr.mode.is_guarded, afr.mode.strict_reads) == (False, False, False)
+        assert "weaker-rules" not in {finding.code for finding in vol.health().findings}
+
+
 OVERWRITES: dict[str, Callable[[volgraph.VolumeSync, str], object]] = {
     "as many bytes": lambda vol, path: _write(vol, path, b"NEW!"),
     "more bytes": lambda vol, path: _write(vol, path, b"longer than before"),

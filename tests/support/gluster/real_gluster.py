@@ -219,10 +219,14 @@ class Mount(Daemon):
     kernel_cache: KernelCache = attrs.field(default="nothing", kw_only=True)
 
     def start(self) -> None:
+        self.launch()
+        wait_until(self.responds, f"the mount at {self.path}")
+
+    def launch(self) -> None:
+        """Start the client, without waiting until the mount responds."""
         self.path.mkdir(exist_ok=True)
         self.volfile.write_text(self.spec)
         self.run("glusterfs", "--process-name", "fuse", *CACHE_OPTIONS[self.kernel_cache], self.path)
-        wait_until(self.responds, f"the mount at {self.path}")
 
     def responds(self) -> bool:
         """Return whether the mount responds. The probe is a subprocess, which can be killed if a brick hangs."""
