@@ -20,7 +20,6 @@ import pytest
 from tests.support.containers import private_network
 from tests.support.docs import code_blocks
 from tests.support.reloading import apply_diff
-from tests.support.rules import STRICT
 from tests.support.waiting import HANG_SECONDS, wait_until
 
 HOME, BRICK, POINT = "/etc/volgraph/data", "/srv/data", "/mnt/data"
@@ -653,7 +652,7 @@ def test_strict_tree_is_deployed_and_survives_loss_of_a_site():
     with own_cluster(5) as network:
         *servers, app = network.hosts
         members = " ".join(f"{server.name}:{BRICK}" for server in servers)
-        network.administer(f"volgraph init --deploy cluster --tree --recommended data.vol {members}")
+        network.administer(f"volgraph init --deploy cluster --tree data.vol {members}")
         follow(network, [f"sh cluster/servers/{each.name}/install.sh root@{each.name}" for each in servers])
         network.administer("sh cluster/client/install.sh root@app")
         wait_until_active(app, MOUNT)
@@ -668,12 +667,12 @@ def test_strict_tree_is_deployed_and_survives_loss_of_a_site():
 
 
 @pytest.mark.nightly
-def test_default_mirror_is_converted_by_guide_commands():
+def test_blame_mirror_is_converted_by_guide_commands():
     with own_cluster() as network:
         app = network.hosts[-1]
         create_cluster(network)
         for path in network.directory.glob("cluster/**/data.vol"):
-            path.write_text(re.sub(rf"  option ({'|'.join(dict(STRICT))}) .*\n", "", path.read_text()))
+            path.write_text(path.read_text().replace("strict-writes on", "strict-writes off"))
         install_cluster(network)
         app.run(f"echo old >{POINT}/f")
 
@@ -683,8 +682,8 @@ def test_default_mirror_is_converted_by_guide_commands():
         wait_until_active(app, MOUNT)
         assert app.output(f"echo new >>{POINT}/f; cat {POINT}/f").split() == ["old", "new"]
         wait_until_healthy(app)
-        app.run(f"cd {HOME}; sed /strict-writes/d data.vol >default.vol")
-        assert app.run(f"volgraph ls {HOME}/default.vol:/", check=False).returncode
+        app.run(f"cd {HOME}; sed '/cluster.afr/a option strict-writes off' data.vol >blame.vol")
+        assert app.run(f"volgraph ls {HOME}/blame.vol:/", check=False).returncode
 
 
 @pytest.mark.nightly

@@ -7,7 +7,7 @@ from volgraph.graph import ROOT_LOC, Graph, Translator, Xdata, host
 from volgraph.graph.admin import STATE_DIRECTORY
 from volgraph.graph.graph import sites_of, written_nodes
 from volgraph.graph.logs import best_effort, get_logger
-from volgraph.translators import Posix
+from volgraph.translators import Memory, Posix
 from volgraph.translators.cluster.afr import Afr, Obstacle, Reason, mirror_labels, obstacle_on
 from volgraph.translators.storage.strict_mode import MODE_KEY, endpoint_of
 
@@ -33,6 +33,8 @@ async def stored_obstacles(graph: Graph) -> Stored:
                 with best_effort(log):
                     is_filled |= has_files(brick.directory)
                     roots[number] = await _root_xattrs(brick)
+            elif isinstance(brick, Memory):
+                roots[number] = {}
         if obstacle := obstacle_on(mirror, roots):
             found[mirror] = obstacle
         elif len(roots) == len(mirror.children):

@@ -21,12 +21,14 @@ from tests.support.commands import VOLGRAPH, command, shell_environment
 from tests.support.docs import code_blocks
 from tests.support.init import fill, refused, remote, snapshot, succeeds
 from tests.support.paths import ROOT
-from tests.support.rules import STRICT
 from volgraph.admin.health import Health
 from volgraph.cli.deploy import layout, units
 
 THREE = ("a:/srv/x", "b:/srv/x", "c:/srv/x")
-STRICT_TREE = ("d:/x", "e:/x", "--tree", "--recommended")
+STRICT_TREE = ("d:/x", "e:/x", "--tree")
+BLAME_TREE = ("d:/x", "--tree", "--glusterfs-rules")
+POOL = ("a:/srv/y", "b:/srv/y", "c:/srv/y", "--pool", "--replicas", "3")
+ON, OFF = {"strict-writes": "on"}, {"strict-writes": "off"}
 ODD = "x y%n$HOME${z}'\"\\n`id`#"
 ETC = Path("root/etc/volgraph/data")
 
@@ -56,19 +58,23 @@ def holders(pattern):
 @pytest.mark.parametrize(
     ("members", "rules", "keepers", "may_split"),
     [
-        (THREE, set(dict(STRICT)), [*"abc"], False),
-        ((*THREE[:2], "--trash", "--offsite", "far:/x"), {"wait-for-peer"}, [*"ab"], True),
-        ((*THREE, "d:/x", "--tree"), set(), [*"abcd"], True),
-        ((*THREE, *STRICT_TREE), set(dict(STRICT)), [*"abcde"], False),
-        ((*THREE, "here"), set(), ["client"], False),
-        ((*THREE, "here", "--strict"), {"strict-writes"}, ["client"], False),
+        (THREE, ON, [*"abc"], False),
+        ((*THREE, "--glusterfs-rules"), OFF, [*"abc"], False),
+        ((*THREE[:2], "--trash", "--offsite", "far:/x"), {"wait-for-peer": "on"}, [*"ab"], True),
+        ((*THREE, *BLAME_TREE), OFF, [*"abcd"], True),
+        ((*THREE, "d:/x", "--tree"), ON, [*"abcd"], False),
+        ((*THREE, *STRICT_TREE), ON, [*"abcde"], False),
+        ((*THREE, "here"), ON, ["client"], False),
+        ((*THREE, *POOL), ON, [*"abc"], False),
     ],
 )
 def test_rules_and_keepers_depend_on_the_members(members, rules, keepers, may_split):
     done = deploy(*members)
 
-    assert set(options("mirror")) == {*rules, "quorum-wait"}
-    assert "--strict" in members or all(rule in done.stdout for rule in options("mirror"))
+    for mirror in ("mirror1", "mirror2", "namespace") if "--pool" in members else ("mirror",):
+        assert options(mirror) == rules | {"quorum-wait": "300"}
+        assert all(done.stdout.count(f"- {rule}") == 1 for rule in options(mirror))
+    assert "- the volume outlives any one " in done.stdout
     assert ("split-brain" in done.stderr) == may_split
     assert holders("*-keep.service") == keepers
     assert holders("client.key") == holders("data.vol") == sorted({*keepers, "client"})
@@ -117,7 +123,7 @@ def test_existing_directory_spec_or_brick_is_not_taken_for_new():
 
 
 def test_dry_run_writes_nothing():
-    assert "strict-reads" in volgraph.parse(deploy(*THREE, "--dry-run").stdout).volumes["mirror"].option_map
+    assert "strict-writes" in volgraph.parse(deploy(*THREE, "--dry-run").stdout).volumes["mirror"].option_map
     assert not os.listdir()
 
 
@@ -126,7 +132,9 @@ def test_missing_cryptography_names_the_extra(monkeypatch):
     assert ".[cipher]" in refused("--deploy", "D", "data.vol", *THREE, status=2)
 
 
-@pytest.mark.parametrize("shape", [(), ("--strict",), ("--recommended",), ("--pool",), ("d:/x", "--tree"), STRICT_TREE])
+@pytest.mark.parametrize(
+    "shape", [(), ("--recommended",), ("--pool",), ("d:/x", "--tree"), BLAME_TREE, STRICT_TREE, POOL]
+)
 def test_existing_volume_keeps_its_names_and_options(shape):
     succeeds("init", "data.vol", *THREE, *shape)
     deploy()
@@ -137,8 +145,8 @@ def test_existing_volume_keeps_its_names_and_options(shape):
             changed = dict(options(name, new).items() ^ volume.option_map.items())
             assert all("ssl-" in key or key in ("quorum-wait", "auto-format") or name == "namespace" for key in changed)
             assert ("transport.socket.ssl-enabled" in changed) == volume.type.text.startswith("protocol/")
-    os.unlink("data.b.vol")
-    assert "data.b.vol" in refused("--deploy", "E", "data.vol")
+    (second := sorted(Path().glob("data.*.vol"))[1]).unlink()
+    assert second.name in refused("--deploy", "E", "data.vol")
 
 
 def test_cipher_key_stays_with_the_client():
@@ -365,7 +373,10 @@ def test_interrupted_resize_is_finished_by_repeating_it(words, step, monkeypatch
         (tuple(f"{host}:/x" for host in "abcdef"), ("--shrink", *"abc"), 2),
         (("a:/one", "a:/two", "b:/three", "c:/four"), ("--shrink", "one"), 1),
         (THREE[:2], ("--shrink", "a"), 1),
+        ((*THREE, "d:/x", "--glusterfs-rules"), ("--shrink", "a"), 1),
         ((*THREE, "d:/x", "--tree"), ("--grow", "e:/x"), 1),
+        ((*THREE, *BLAME_TREE), ("--grow", "e:/x"), 1),
+        ((*THREE, *POOL), ("--grow", "e:/x"), 1),
         ((*THREE, *STRICT_TREE), ("--shrink", "b"), 1),
         ((*THREE, "here"), ("--grow", "e:/x"), 1),
     ],
@@ -373,6 +384,15 @@ def test_interrupted_resize_is_finished_by_repeating_it(words, step, monkeypatch
 def test_refused_resize_changes_nothing(members, words, status):
     deploy(*members)
     assert unchanged_by("renew", "D", *words) == status
+
+
+def test_plain_mirror_is_resized_as_a_strict_one():
+    succeeds("init", "data.vol", *THREE)
+    deploy()
+    assert "tolerates" in command(*GROW).stderr
+
+    assert "convert" in succeeds(*SHRINK)  # only its bricks know whether it is strict
+    assert (replicas("D/client/data.vol"), options("mirror")) == ("bcd", {"quorum-wait": "300"})
 
 
 @pytest.mark.parametrize("name", ["install.sh", "data.vol"])

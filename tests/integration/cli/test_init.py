@@ -2,6 +2,7 @@
 
 import errno
 import os
+import re
 import shlex
 import signal
 import stat
@@ -16,11 +17,12 @@ import pytest
 import volgraph
 from tests.support.commands import VOLGRAPH, command, run_printed, shell, shell_environment, shell_words
 from tests.support.docs import code_blocks
-from tests.support.init import FILES, files_in, fill, refused, remote, snapshot, succeeds
-from tests.support.mirror_kinds import DEFAULT, RECOMMENDED, on_both_kinds
+from tests.support.init import FILES, files_in, fill, refused, remote, snapshot, strict_mirrors, succeeds
+from tests.support.mirror_kinds import PAIR, RECOMMENDED, on_both_kinds
 from tests.support.waiting import HANG_SECONDS
 from volgraph.cli.common import UsageError
 from volgraph.cli.init_specs import Member, Specs, parse_member, with_names, with_ports
+from volgraph.graph.graph import written_children
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators import Posix
 
@@ -34,31 +36,30 @@ def in_tmp_path(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("kind", "members", "source"),
-    [(DEFAULT, "ab", "a"), (DEFAULT, "abc", "b"), (RECOMMENDED, "abc", "a"), (RECOMMENDED, "abc", "c")],
-    ids=str,
+    ("flags", "members", "source"),
+    [("", "ab", "a"), ("--glusterfs-rules", "abc", "b"), ("", "abc", "a"), ("--recommended", "abc", "c")],
 )
-def test_init_copies_existing_files_to_other_members(kind, members, source):
+def test_init_copies_existing_files_to_other_members(flags, members, source):
     fill(source)
     Path(source).chmod(0o750)
-    succeeds("init", *kind.init_flags, "m.vol", *members)
+    succeeds("init", *flags.split(), "m.vol", *members)
 
     assert [files_in(member) for member in members] == [FILES] * len(members)
     assert {stat.S_IMODE(os.stat(member).st_mode) for member in members} == {0o750}
     succeeds("status", "--check", "m.vol")
 
 
-@on_both_kinds
-def test_init_accepts_empty_members_with_different_modes(mirror_kind):
+@pytest.mark.parametrize("flags", [[], ["--glusterfs-rules"]], ids=" ".join)
+def test_init_accepts_empty_members_with_different_modes(flags):
     for name, mode in (("a", 0o700), ("b", 0o755), ("c", 0o775)):
         Path(name).mkdir()
         Path(name).chmod(mode)
-    succeeds("init", *mirror_kind.init_flags, "m.vol", "a", "b", "c")
+    succeeds("init", *flags, "m.vol", "a", "b", "c")
 
     assert {stat.S_IMODE(os.stat(member).st_mode) for member in "abc"} == {0o700}
 
 
-@pytest.mark.parametrize(("spec", "kind"), [("-my #1 $spec.vol", DEFAULT), ("m.yaml", RECOMMENDED)], ids=str)
+@pytest.mark.parametrize(("spec", "kind"), [("-my #1 $spec.vol", PAIR), ("m.yaml", RECOMMENDED)], ids=str)
 def test_init_handles_special_characters_in_paths(spec, kind):
     members = ['it\'s "a" #1', "${b} `c` \\", "~", "volume", "./a:b", os.fsdecode(b"caf\xe9")]
     fill(members[0])
@@ -112,12 +113,14 @@ def test_pool_adopts_files_of_all_members():
     succeeds("status", "--check", "p.vol")
 
 
-def test_init_tree_groups_local_members_and_copies_files():
+@pytest.mark.parametrize("flags", [[], ["--recommended"], ["--glusterfs-rules"]], ids=" ".join)
+def test_init_tree_groups_local_members_and_copies_files(flags):
     fill("d")
-    succeeds("init", "--tree", "t.vol", *"abcde")
+    succeeds("init", "--tree", *flags, "t.vol", *"abcde")
 
-    top = volgraph.link(volgraph.load("t.vol")).top
-    assert [[leaf.name for leaf in pair.children] for pair in top.children] == [["a", "b"], ["c", "d", "e"]]
+    pairs = written_children(volgraph.link(volgraph.load("t.vol")).top)
+    assert [[leaf.name for leaf in pair.children] for pair in pairs] == [["a", "b"], ["c", "d", "e"]]
+    assert strict_mirrors("t.vol") == ([] if "--glusterfs-rules" in flags else ["mirror"])
     assert [files_in(member) for member in "abcde"] == [FILES] * 5
     succeeds("status", "--check", "t.vol")
 
@@ -132,7 +135,7 @@ def test_dry_run_prints_spec_and_changes_nothing():
     assert Path("m.vol").read_text() == printed
 
 
-@pytest.mark.parametrize("shape", [["--recommended"], ["--pool"], ["--tree"]], ids=" ".join)
+@pytest.mark.parametrize("shape", [[], ["--pool"], ["--tree"], ["--pool", "--replicas=2"]], ids=" ".join)
 def test_init_sets_up_working_trash_and_offsite_copy(shape):
     fill("a")
     succeeds("init", *shape, "--trash", "--offsite", "far", "m.vol", *"abcd")
@@ -161,8 +164,10 @@ def test_init_examples_of_the_reference_create_their_specs(tmp_path):
         else:
             shell(line, tmp_path)
 
-    assert {path.stem for path in Path().glob("*.vol")} == {"photos", "work", "pair", "films", "big"}
-    assert "option strict-reads on" in Path("cluster/client/data.vol").read_text()
+    assert {path.stem for path in Path().glob("*.vol")} == set(
+        re.findall(r"^volgraph init (?!--deploy).*?(\w+)\.vol", script, re.M)
+    )
+    assert "option strict-writes on" in Path("cluster/client/data.vol").read_text()
 
 
 KILLED = """
@@ -180,7 +185,7 @@ sys.exit(main(sys.argv[1:]))
 """
 
 
-@pytest.mark.parametrize(("signal", "kind"), [("SIGKILL", DEFAULT), ("SIGINT", RECOMMENDED)], ids=str)
+@pytest.mark.parametrize(("signal", "kind"), [("SIGKILL", PAIR), ("SIGINT", RECOMMENDED)], ids=str)
 def test_partly_filled_replica_never_serves_alone_and_init_resumes(signal, kind):
     files = {f"{'d/' * depth}f": "text" for depth in range(20)}
     fill("a", files)
@@ -450,20 +455,44 @@ def test_printed_commands_finish_offsite_server(follow_steps):
     assert {name: Path("far", name).read_text() for name in FILES} == FILES
 
 
-def test_printed_commands_finish_tree(follow_steps):
+@pytest.mark.parametrize("flags", [[], ["--glusterfs-rules"]], ids=" ".join)
+def test_printed_commands_finish_tree(follow_steps, flags):
     fill("d")
-    done = follow_steps(succeeds("init", "--tree", "t.vol", *remote(*"abcd")))
+    done = follow_steps(succeeds("init", "--tree", *flags, "t.vol", *remote(*"abcd")))
 
     assert done.returncode == 0, done.stdout + done.stderr
     assert [files_in(member) for member in "abcd"] == [FILES] * 4
-    assert [child.name for child in volgraph.link(volgraph.load("t.vol")).top.children] == ["pair1", "pair2"]
+    assert [child.name for child in written_children(volgraph.link(volgraph.load("t.vol")).top)] == ["pair1", "pair2"]
+    assert strict_mirrors("t.vol") == ([] if flags else ["mirror"])
     succeeds("status", "--check", "t.vol")
 
 
-@pytest.mark.parametrize("shape", ["mirror", "tree"])
+def test_resume_does_not_convert_a_plain_mirror_of_served_mirrors(follow_steps):
+    fill("d")
+    output = succeeds("init", "--tree", "--glusterfs-rules", "t.vol", *remote(*"abcdef"))
+    Path("t.vol").write_text(Path("t.vol").read_text().replace("  option strict-writes off\n", ""))
+
+    done = follow_steps(output)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert ([files_in(member) for member in "abcdef"], strict_mirrors("t.vol")) == ([FILES] * 6, [])
+
+
+def test_printed_commands_finish_pool_of_served_mirrors(follow_steps):
+    fill("e")
+    done = follow_steps(succeeds("init", "--pool", "--replicas", "3", "p.vol", *remote(*"abcdef")))
+
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert len([*Path().glob("p.*.vol")]) == 6
+    succeeds("init", "--resume", "p.vol")
+    assert strict_mirrors("p.vol") == ["mirror1", "mirror2", "namespace"]
+    assert succeeds("cat", "p.vol:/trip/beach.jpg") == "sand"
+    succeeds("status", "--check", "p.vol")
+
+
+@pytest.mark.parametrize("shape", ["mirror", "--tree", "--tree --glusterfs-rules"])
 def test_files_on_a_server_are_merged_only_on_request(follow_steps, shape):
     fill("a")
-    others = ["--tree", "m.vol", "a", "c", *remote("b", "d")] if shape == "tree" else ["m.vol", "a", *remote("b")]
+    others = ["m.vol", "a", *remote("b")] if shape == "mirror" else [*shape.split(), "m.vol", "a", "c", *remote(*"bd")]
     output = succeeds("init", *others)
     fill("b", {"deleted long ago": "old"})  # init cannot see the files of a real server
 

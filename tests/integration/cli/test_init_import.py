@@ -11,7 +11,8 @@ import pytest
 import volgraph
 from tests.support import follow_clocks
 from tests.support.commands import command
-from tests.support.init import FILES, files_in, fill, refused, snapshot, succeeds
+from tests.support.init import FILES, files_in, fill, refused, snapshot, strict_mirrors, succeeds
+from volgraph.graph.graph import written_below, written_nodes
 
 
 @pytest.fixture(autouse=True)
@@ -20,9 +21,10 @@ def in_tmp_path(tmp_path, monkeypatch):
 
 
 def layout(spec="m.vol"):
-    nodes = volgraph.link(volgraph.load(spec)).nodes
+    nodes = written_nodes(volgraph.link(volgraph.load(spec)).top)
     return {
-        each.name: (type(each), [child.name for child in each.below], getattr(each, "directory", "")) for each in nodes
+        each.name: (type(each), [child.name for child in written_below(each)], getattr(each, "directory", ""))
+        for each in nodes
     }
 
 
@@ -59,7 +61,19 @@ def follow_hints(text):
     return [command(*shlex.split(words)) for words in re.findall(r"run: volgraph (.*)", text)]
 
 
-@pytest.mark.parametrize("words", ["a b", "--recommended a b c", "--tree a b c d e", "--pool a b c", "--pool a"])
+@pytest.mark.parametrize(
+    "words",
+    [
+        "a b",
+        "a b c",
+        "--glusterfs-rules a b c",
+        "--tree --glusterfs-rules a b c d e",
+        "--pool a b c",
+        "--pool a",
+        "--pool --replicas=3 a b c d e f",
+        "--pool --replicas=2 a b c d",
+    ],
+)
 def test_import_recovers_layout_in_any_order_without_writing_bricks(words):
     create(*words.split())
     before = snapshot()
@@ -68,8 +82,16 @@ def test_import_recovers_layout_in_any_order_without_writing_bricks(words):
     assert (done.returncode, "do not record" in done.stderr) == (0, True), done.stderr
     assert {path: data for path, data in snapshot().items() if path.name != "m.vol"} == before
     assert layout() == layout("lost.vol")
+    assert strict_mirrors("m.vol") == strict_mirrors("lost.vol")
     assert [each.stdout.startswith("healthy") for each in follow_hints(done.stdout)] == [True]
     assert contents() == FILES
+
+
+def test_flattened_tree_is_rewritten_as_a_flat_strict_mirror():
+    create("--tree", *"abcd")
+    succeeds("init", "m.vol", *"dcba")
+
+    assert (layout()["mirror"][1], strict_mirrors("m.vol"), contents()) == ([*"abcd"], ["mirror"], FILES)
 
 
 MIRROR = "photos type cluster/afr subvolumes B A"
@@ -81,7 +103,7 @@ SECOND = "films type cluster/afr subvolumes C D"
     ("members", "nodes"),
     [
         ("ab", [MIRROR]),
-        ("abc", [MIRROR, "top type cluster/afr subvolumes C photos"]),
+        ("abc", [MIRROR, "top type cluster/afr option strict-writes off subvolumes C photos"]),
         ("abcd", [MIRROR, SECOND, "all type cluster/unify option namespace films subvolumes photos"]),
     ],
 )
@@ -115,7 +137,7 @@ def test_import_refuses_busy_volume_but_ignores_busy_neighbour():
 
 
 def test_arbiter_patterns_are_restored_or_asked_for():
-    create_from("abc", "m type cluster/afr option self-heal-daemon off subvolumes C B A")
+    create_from("abc", "m type cluster/afr option self-heal-daemon off option strict-writes off subvolumes C B A")
     Path("lost.vol").write_text(Path("lost.vol").read_text().replace("subvolumes", "option replicate *:2 subvolumes"))
     succeeds("rm", "lost.vol:/letter")
     succeeds("cp", "source/letter", "lost.vol:/")
@@ -129,7 +151,13 @@ def test_arbiter_patterns_are_restored_or_asked_for():
 
 @pytest.mark.parametrize(
     ("words", "survivors"),
-    [("b a", "a"), ("--recommended b a c", "ca"), ("--tree b a c d", "dca"), ("--pool a b", "a")],
+    [
+        ("b a", "a"),
+        ("--recommended b a c", "ca"),
+        ("--tree --glusterfs-rules b a c d", "dca"),
+        ("--tree b a c d", "dca"),
+        ("--pool a b", "a"),
+    ],
 )
 def test_hints_recover_from_a_lost_spec_and_a_dead_disk(words, survivors):
     create(*words.split(), spec="m.vol")
@@ -149,7 +177,7 @@ def test_hints_recover_from_a_lost_spec_and_a_dead_disk(words, survivors):
 
 @pytest.mark.parametrize(("members", "missing"), [("ab", ["pair2"]), ("c", ["pair1", "d"]), ("ad", ["b", "c"])])
 def test_import_of_partial_tree_marks_missing_members(members, missing):
-    create("--tree", *"abcd")
+    create("--tree", "--glusterfs-rules", *"abcd")
     assert re.findall(r"/FILL-IN/(\w+)", incomplete(*members).stdout) == missing
 
 
@@ -173,6 +201,16 @@ def test_lost_namespace_is_rebuilt_on_request(removed):
     succeeds("init", "--pool", "m.vol", *members)
     succeeds("status", "--check", "m.vol")
     assert contents() == FILES
+
+
+def test_lost_namespace_of_mirrors_is_rebuilt_as_a_mirror():
+    create("--pool", "--replicas=3", *"abcdef")
+    for path in Path().glob("*.namespace"):
+        shutil.rmtree(path)
+    assert "--pool" in refused("m.vol", *"abcdef")
+
+    succeeds("init", "--pool", "m.vol", *"abcdef")
+    assert (strict_mirrors("m.vol"), contents()) == (["mirror1", "mirror2", "namespace"], FILES)
 
 
 @pytest.mark.parametrize("shape", [[], ["--pool"]])

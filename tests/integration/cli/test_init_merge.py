@@ -75,6 +75,10 @@ def merge_tree():
     return command("init", "--merge", "--tree", "m.vol", "a", "c", "d", "b")
 
 
+def merge_blame_tree():
+    return command("init", "--merge", "--tree", "--glusterfs-rules", "m.vol", "a", "c", "d", "b")
+
+
 @pytest.mark.parametrize("how", [merge, merge_tree, join])
 @pytest.mark.parametrize(("new", "old", "text"), [("a", "b", CURRENT), ("b", "a", CURRENT), ("b", "a", "")])
 def test_merge_keeps_newer_file_that_is_prefix_of_older(how, new, old, text):
@@ -98,7 +102,7 @@ def test_newer_prefix_of_a_large_file_survives_a_lookup():
     assert set(map(len, versions())) == {len(text), len(text) + 3}
 
 
-@pytest.mark.parametrize("how", [merge, merge_tree, accept, join, scrub, read_then_scrub])
+@pytest.mark.parametrize("how", [merge, merge_tree, merge_blame_tree, accept, join, scrub, read_then_scrub])
 @pytest.mark.parametrize(("old", "new"), ["ab", "ba"])
 @pytest.mark.parametrize("text", ["one two", "other"])
 def test_merging_newer_file_leaves_other_hard_links_unchanged(how, old, new, text):

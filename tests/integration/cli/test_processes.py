@@ -289,7 +289,7 @@ def test_default_demo_passes_its_checks_in_under_60_lines(tmp_path: Path) -> Non
 
     assert (demo.returncode, errors) == (0, ""), output
     assert len(output.splitlines()) < 60
-    assert "$ volgraph init --recommended " in output
+    assert "$ volgraph init mirror.vol " in output
     assert re.findall(r"^   (degraded|healthy|ok)\b", output, re.MULTILINE)[-5:] == ["degraded", "healthy", *["ok"] * 3]
 
 
@@ -313,7 +313,7 @@ def test_tree_demo_heals_all_eight_bricks(tmp_path: Path) -> None:
     (counts,) = re.findall(r"the client sent ([\d,]+) bytes for ([\d,]+) bytes", output)
     sent, size = (int(count.replace(",", "")) for count in counts)
     assert 2 * size < sent < 3 * size
-    assert "bricks that are behind: n111, n112, n121, n122\n" in output
+    assert "bricks that are behind: n211, n212, n221, n222\n" in output
     assert output.count("ok     all 8 bricks are identical") == 2
 
 

@@ -76,9 +76,10 @@ def test_check_warns_about_mirror_without_redundancy(run: Runner, tmp_path: Path
     (tmp_path / "m.vol").write_text(f"{bricks}volume mirror\n  type cluster/afr\n  {line}\nend-volume\n")
     status, _, error = run("check", "m.vol")
 
-    output = [each for each in error.splitlines() if "volume mirror:" in each]
+    output = [each for each in error.splitlines() if "volume mirror:" in each and "blame rules" not in each]
     assert (status, len(output)) == (0, bool(warning))
     assert warning in error
+    assert ("follows the blame rules" in error) == ("replicate" in line)
 
 
 def test_check_does_not_create_brick_directory(run: Runner, tmp_path: Path) -> None:
@@ -122,7 +123,10 @@ def test_check_accepts_sibling_bricks_with_common_name_prefix(run: Runner, tmp_p
     bricks = [f"volume {name}\n type storage/posix\n option directory {name}\nend-volume\n" for name in ("a", "ab")]
     (tmp_path / "m.vol").write_text("".join(bricks) + "volume m\n type cluster/afr\n subvolumes a ab\nend-volume\n")
 
-    assert run("check", "m.vol")[:2] == (0, "m.vol: ok, 3 volumes, top m\n")
+    assert run("check", "m.vol")[:2] == (
+        0,
+        "m.vol: ok, 3 volumes, top m\nm.vol: outlives any one brick, but reads may then be stale\n",
+    )
 
 
 def test_check_honours_dialect_and_top_options(run: Runner, tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""A strict tree at the command line: `init --tree --recommended`, outages, and the ways into one."""
+"""A strict tree at the command line: `init --tree`, outages, and the ways into one."""
 
 import json
 import os
@@ -12,13 +12,11 @@ import volgraph
 from tests.support.cases import nightly
 from tests.support.commands import command, run_printed, shell_words
 from tests.support.docs import FENCE, section
-from tests.support.init import FILES, files_in, fill, refused, remote, serving, succeeds
+from tests.support.init import FILES, files_in, fill, refused, remote, serving, strict_mirrors, succeeds
 from tests.support.reloading import COMMAND, Writer, apply_diff, edit, service
-from tests.support.rules import STRICT
 from tests.support.waiting import wait_until
 from volgraph.translators import Afr, Memory, Server
 
-TREE = "--tree", "--recommended"
 LEAVES = "east1", "east2", "west1", "west2", "north1", "north2"
 
 
@@ -42,31 +40,32 @@ def offline_leaves():
 
 
 @pytest.mark.parametrize(
-    ("hosts", "site_servers", "warnings"),
+    ("hosts", "site_servers", "outlives"),
     [
-        ("abcde", "aacce", 0),
-        ("abcdef", "aaccee", 0),
-        ("abcdefg", "aaaddff", 0),
-        ("abcdefghi", "aaadddggg", 0),
-        ("abcabc", "abcabc", 0),
-        ("aabbccdd", "aabbccdd", 0),
-        ("abcd", "abcd", 1),
-        ("aaabcd", "aaabcd", 1),
-        ("aabb", "aabb", 2),
+        ("abcde", "aacce", "any one server, or any one site"),
+        ("abcdef", "aaccee", "any one server, or any one site"),
+        ("abcdefg", "aaaddff", "any one server, or any one site"),
+        ("abcdefghi", "aaadddggg", "any one server, or any one site"),
+        ("abcabc", "abcabc", "any one server"),
+        ("aabbccdd", "aabbccdd", "any one server"),
+        ("abcd", "abcd", "any one server, and no site"),
+        ("aaabcd", "aaabcd", "any one server except a"),
+        ("aabb", "aabb", "no server"),
     ],
 )
-def test_sites_are_minorities_or_init_warns(hosts, site_servers, warnings):
-    done = command("init", *TREE, "--dry-run", "m.vol", *(f"{host}:/disk{n}" for n, host in enumerate(hosts)))
+def test_sites_are_minorities_or_init_says_so(hosts, site_servers, outlives):
+    done = command("init", "--tree", "--dry-run", "m.vol", *(f"{host}:/disk{n}" for n, host in enumerate(hosts)))
 
-    assert volgraph.parse(done.stdout).volumes["mirror"].option_map == dict(STRICT)
+    assert volgraph.parse(done.stdout).volumes["mirror"].option_map == {}
+    assert volgraph.link(volgraph.parse(done.stdout)).top.is_strict
     servers = servers_in(done.stdout)
     assert [servers[name] for name in sorted(servers)] == [f"{host}:24007" for host in site_servers]
-    assert done.stderr.count("volgraph: warning: ") == warnings
+    assert done.stderr.splitlines()[-1] == f"m.vol: outlives {outlives}"
 
 
 def test_local_loopback_and_offsite_members_are_not_relayed():
     members = ["a:/a", "localhost:/near", "local", *(f"{host}:/{host}" for host in "bcd")]
-    servers = servers_in(succeeds("init", *TREE, "--dry-run", "--offsite", "far:/far", "m.vol", *members))
+    servers = servers_in(succeeds("init", "--tree", "--dry-run", "--offsite", "far:/far", "m.vol", *members))
 
     hosts = {name: server.partition(":")[0] for name, server in servers.items()}
     assert hosts == {"a": "a", "b": "a", "c": "c", "d": "d", "near": "localhost", "remote": "far"}
@@ -74,14 +73,14 @@ def test_local_loopback_and_offsite_members_are_not_relayed():
 
 def test_deployment_has_the_same_sites():
     members = [f"{leaf}:/data" for leaf in LEAVES]
-    succeeds("init", *TREE, "--deploy", "D", "m.vol", *members)
+    succeeds("init", "--tree", "--deploy", "D", "m.vol", *members)
 
-    planned = servers_in(succeeds("init", *TREE, "--dry-run", "m.vol", *members))
+    planned = servers_in(succeeds("init", "--tree", "--dry-run", "m.vol", *members))
     assert servers_in(Path("D/client/m.vol").read_text()) == planned
     assert servers_in(Path("D/servers/east1/m.east1.vol").read_text()) == {"east2": "east2:24007"}
 
 
-@pytest.mark.parametrize("words", ["--recommended a b c", "--strict a b c d", "--pool a b c d"])
+@pytest.mark.parametrize("words", ["--recommended a b c", "--replicas=2 a b c d", "--pool a b c d"])
 def test_unusable_arguments_are_refused(words):
     flag, *members = words.split()
     refused("--tree", flag, "m.vol", *members, status=2)
@@ -93,7 +92,7 @@ def test_unusable_arguments_are_refused(words):
 def test_printed_commands_run_a_tree_that_survives_a_leaf_or_a_site():
     fill("west2")
     members = remote(*LEAVES)
-    output = succeeds("init", *TREE, "m.vol", *members)
+    output = succeeds("init", "--tree", "m.vol", *members)
     assert command("check", *map(str, Path().glob("*.vol"))).stderr == ""
     *starts, finish = [line.strip() for line in output.splitlines() if line.startswith("    ")]
 
@@ -106,7 +105,7 @@ def test_printed_commands_run_a_tree_that_survives_a_leaf_or_a_site():
             server.enter_context(volgraph.open_sync(spec))
         for _ in range(2):
             run_printed(finish)
-        assert [files_in(leaf) for leaf in LEAVES] == [FILES] * 6
+        assert ([files_in(leaf) for leaf in LEAVES], strict_mirrors("m.vol")) == ([FILES] * 6, ["mirror"])
 
         servers["east2"].close()
         wait_until(lambda: offline_leaves() == {"east2": "remote-down"}, "the leaf's outage")
@@ -120,7 +119,7 @@ def test_printed_commands_run_a_tree_that_survives_a_leaf_or_a_site():
 
     written = servers_in(Path("m.vol").read_text())
     os.unlink("m.vol")
-    done = command("init", *TREE, "m.vol", *members)
+    done = command("init", "--tree", "m.vol", *members)
     assert (done.returncode, "password" in done.stderr, servers_in(done.stdout)) == (1, True, written)
 
 
@@ -129,7 +128,7 @@ def test_flat_mirror_becomes_a_tree_beside_a_writer(sites):
     """Follow the guide for each site, with its names, ports and passwords."""
     members = remote(*LEAVES)
     ports = {leaf: member.split(":")[1] for leaf, member in zip(LEAVES, members, strict=True)}
-    succeeds("init", "--recommended", "data.vol", *(each.replace("127.0.0.1", "localhost") for each in members))
+    succeeds("init", "data.vol", *(each.replace("127.0.0.1", "localhost") for each in members))
     for leaf in LEAVES:
         os.mkdir(leaf)
         password = volgraph.load("data.vol").volumes[leaf].option_map["password"]
@@ -177,7 +176,7 @@ def remove_leaf(spec, leaf):
 
 def test_leaves_are_forgotten_and_accepted_through_a_relay():
     """Remove a site server's own brick. Then remove the leaf that another relays, and add it as a new one."""
-    succeeds("init", *TREE, "m.vol", *remote(*LEAVES))
+    succeeds("init", "--tree", "m.vol", *remote(*LEAVES))
     edit(Path("m.vol"), "type protocol/client\n", "type protocol/client\n  option reconnect-interval 0.2\n")
     with ExitStack() as stack:
         stack.enter_context(serving("east2", "north2", "north1"))
@@ -219,26 +218,31 @@ def test_leaves_are_forgotten_and_accepted_through_a_relay():
 # --- trees of mirrors -------------------------------------------------------------------------------------------------
 
 
-def test_tree_of_mirrors_is_not_converted_but_moves_by_copying():
+def test_stored_tree_of_mirrors_is_converted_by_the_hint_of_init():
     fill("a")
-    succeeds("init", "--tree", "top.vol", *"abcdef")
-    hints = refused(*TREE, "m.vol", *"abcdef")
-    assert ("copy its files" in hints, "volgraph convert" in hints) == (True, False)
+    succeeds("init", "--tree", "--glusterfs-rules", "top.vol", *"abcdef")
+    refused("--tree", "--recommended", "m.vol", *"abcdef")
 
-    succeeds("init", *TREE, "m.vol", *remote(*LEAVES[:5]))
-    with serving(*reversed(LEAVES[:5])):
-        succeeds("init", "--resume", "m.vol")
-        ((_, block),) = FENCE.findall(section("reference/blame-rules/trees.md", "Move to a strict tree"))
-        for line, _ in COMMAND.findall(block):
-            run_printed(line.replace("data.vol", "m.vol"))
-    assert [files_in(leaf) for leaf in LEAVES[:5]] == [FILES] * 5
+    done = command("init", "--tree", "m.vol", *"abcdef")
+    run_printed(re.search("volgraph convert .*", done.stderr)[0])
+    assert (strict_mirrors("m.vol"), succeeds("cat", "m.vol:/letter")) == (["mirror"], FILES["letter"])
 
 
-def test_check_finds_a_strict_mirror_in_the_spec_of_a_server():
-    succeeds("init", "top.vol", *(f"{site}:/{site}" for site in "abc"))
-    site = Server("server", [Afr.recommended("a", [*map(Memory, "xyz")])], auth={"a": ["127.0.0.1"]})
+@pytest.mark.parametrize(
+    ("words", "warning"),
+    [
+        ("--glusterfs-rules a b c", "one strict mirror"),
+        ("a b c", "volgraph convert top.vol"),
+        ("--recommended a b c", "keeps it from opening"),
+        ("a b", ""),  # it is guarded, and no pair can be stronger
+    ],
+)
+def test_check_finds_a_strict_mirror_in_the_spec_of_a_server(words, warning):
+    succeeds("init", "top.vol", *(f"{word}:/{word}" if len(word) == 1 else word for word in words.split()))
+    site = Server("server", [Afr("a", [*map(Memory, "xyz")])], auth={"a": ["127.0.0.1"]})
     Path("site.vol").write_text(volgraph.to_spec(site).to_vol())
 
     assert "strict" not in command("check", "top.vol", "top.a.vol").stderr
     done = command("check", "top.vol", "site.vol")
-    assert (done.returncode, done.stderr.count("one strict mirror")) == (0, 1)
+    found = [line for line in done.stderr.splitlines() if "strict" in line]
+    assert (done.returncode, [warning in line for line in found]) == (0, [True] * bool(warning))
