@@ -155,9 +155,15 @@ class Directory:
     in_doubt: bool = False
     """True if a change has an unknown outcome, so that even the sources may differ."""
     must_not_merge: bool = False
-    """True if all members are blamed while another replica is offline, and `strict-reads` forbids a guess.
+    """True if all members are blamed while another replica is offline, and a guess is forbidden.
 
-    Blame has no order, and only the offline replica knows which member it has healed since.
+    Blame has no order, and only the offline replica knows which member it has healed since. `strict-reads` forbids the
+    guess, and so does `has_suspect_blame`.
+    """
+    has_suspect_blame: bool = False
+    """True if a suspect and a trusted member blame each other, and any two quorums overlap.
+
+    The power loss may have restored blame that a heal had cleared, with its journal, which then proves nothing.
     """
     dirty: frozenset[int] = NO_REPLICAS
     """The replicas that carry the pre-op of an entry operation."""
@@ -231,7 +237,8 @@ class DirEntry:
         directory = self.directory
         if not directory.must_not_merge:
             return False
-        current = [child for child in directory.members if not self.has_missed(child)] or directory.members
+        unmissed = [child for child in directory.members if not self.has_missed(child)]
+        current = directory.members if directory.has_suspect_blame or not unmissed else unmissed
         return len({self.objects[child].gfid if child in self.objects else None for child in current}) > 1
 
     @property

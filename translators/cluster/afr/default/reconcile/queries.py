@@ -11,7 +11,7 @@ from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, Translator, fail
 from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.xdata import MOVED_BY_FSCK, MOVED_OUT_OF_BAND_KEY
-from volgraph.translators.cluster.afr.mirror.changelog import Kind
+from volgraph.translators.cluster.afr.mirror.changelog import NO_REPLICAS, Kind
 from volgraph.translators.cluster.afr.mirror.listing import list_all
 from volgraph.translators.cluster.afr.mirror.query import DEFINITE
 from volgraph.translators.cluster.afr.mirror.quorum import Copy
@@ -42,13 +42,17 @@ def directory_state(afr: DefaultMirror, gfid: Gfid, copies: Mapping[int, Copy], 
     unblamed = blame.sources & members
     sources = members if blame.split else unblamed - resyncing or unblamed
     unknown_outcomes = witnessed(copies, Kind.ENTRY)
+    suspects = members & afr.suspects.children
+    has_suspect_blame = blame.split and afr.replicas.quorum.overlaps and NO_REPLICAS < suspects < members
+    may_guess = not afr.mode.strict_reads and not has_suspect_blame
     return Directory(
         gfid,
         members,
         sources,
         afr.replicas.quorum,
         in_doubt=not blame.split and any(unknown_outcomes[child] for child in sources),
-        must_not_merge=afr.mode.strict_reads and blame.split and len(members) < len(afr.children),
+        must_not_merge=blame.split and len(members) < len(afr.children) and not may_guess,
+        has_suspect_blame=has_suspect_blame,
         dirty=with_entry_pre_op(copies),
         lacking=members - copies.keys(),
         resyncing=resyncing,

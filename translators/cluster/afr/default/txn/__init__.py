@@ -10,4 +10,5 @@ Modules:
     eager_lock     transactions that stay open for further changes
     inode_write    data writes, metadata changes and xattrops
     dir_write      entry operations
+    dir_sync       blame for a missed `fsyncdir`
 """
