@@ -37,7 +37,7 @@ from volgraph.graph import (
     fan_out,
     host,
 )
-from volgraph.graph.errors import ABSENT, ReplicasDiffer
+from volgraph.graph.errors import ABSENT
 from volgraph.graph.fanout import answers_of, wind_fast
 from volgraph.graph.features import HintedLoc
 from volgraph.graph.xdata import CHECKED_CREATE_KEY, CONTENTS_KEY, DRIFT_KEY, FINAL_CTIME_KEY, SETTLE_KEY
@@ -54,13 +54,14 @@ from ..mirror.quorum import combined_error, unblamed, with_agreed_drift
 from ..mirror.replica_set import with_current_time
 from ..mirror.replicas import QUICK_BYTES_MAX
 from ..mirror.unsynced import SUPERSEDED_KEY, Unsynced, lost_writes_error
-from .inspection import inspect, readable_copies
+from .inspection import blame_each_other, inspect, readable_copies, undecided
 from .read.inode_read import good_copies, quorum_copies, read, read_shared_file, settle_inode
 from .read.lookup import hinted_lookup, lookup, lookup_settled, object_at
 from .read.readdir import Ask, Compare, JoinedListing, compare_listed
 from .reconcile.databases import heal_database_of_new_log
 from .state import DefaultMirror
 from .txn.change import note_failed_syncs
+from .txn.dir_sync import record_missed_sync
 from .txn.dir_write import EntryWriter
 from .txn.eager_lock import OpenTransactions
 from .txn.inode_write import WHOLE, DataWriter, Span, change_attributes, change_counters
@@ -189,7 +190,7 @@ class DefaultFops(ProtocolFops):
         if state.incomplete | state.file_arbiters >= afr.replicas.up:
             return
         if not state.readable:
-            raise ReplicasDiffer(f"{afr.name}: the copies of {gfid.text} are in conflict")
+            raise undecided(afr, f"the copies of {gfid.text} are in conflict", blame_each_other(afr, gfid))
         await afr.protocol.repairs.keep_edits(gfid)
 
     async def _gfid_at(self, call: Call, loc: Loc) -> Gfid:
@@ -436,6 +437,7 @@ class DefaultFops(ProtocolFops):
         reply = afr.replicas.quorum_reply(outcomes)
         if not reports_lost_entries(call):
             return reply
+        await record_missed_sync(afr, fd, outcomes, has_changes=changes is not None)
         if changes is not None:
             synced_on = frozenset(afr.replicas.index[each.child] for each in outcomes if each.ok)
             are_kept = changes.first_era == unsynced.era or await self._has_holder(fd, changes, synced_on)

@@ -5,7 +5,7 @@ belongs to an open file whose unlink the replica missed.
 """
 
 import errno
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import NoReturn
 
 from volgraph.graph import (
@@ -28,6 +28,7 @@ from volgraph.graph.errors import ABSENT, DAMAGED, ReplicasDiffer
 from volgraph.graph.features import PathHint
 from volgraph.graph.logs import get_logger, ignoring, log_ignored
 from volgraph.graph.runtime.tasks import checkpoint
+from volgraph.graph.status import Remedy, with_remedies
 from volgraph.graph.xdata import NAMESAKE, NAMESAKES_KEY
 from volgraph.translators.common.cluster import Remembered, UnreachableFile, fetch_remembered, may_have_served_pool
 from volgraph.translators.storage.changelog import XATTROP_KEY
@@ -222,6 +223,40 @@ async def readable_copies(afr: DefaultMirror, call: Call, gfid: Gfid, fresh: boo
     return (state or await inspect(afr, call, gfid)).readable or raise_no_good_copy(afr, gfid)
 
 
+def undecided(afr: DefaultMirror, fact: str, in_conflict: bool = False) -> ReplicasDiffer:
+    """Return the error for an object whose current version is unknown, or is on too few replicas.
+
+    `in_conflict` means that there are several whole versions, between which the operator can choose.
+    """
+    error = ReplicasDiffer(f"{afr.name}: {fact}")
+    with_remedies(error, _recovery_steps(afr, in_conflict))
+    return error
+
+
+def blame_each_other(afr: DefaultMirror, gfid: Gfid) -> bool:
+    """Return whether the last inspection found only whole copies of an object, and each of them blamed."""
+    state = afr.replicas.inodes.known(gfid)
+    return state is not None and (state.split or not (state.readable or state.incomplete))
+
+
+def _recovery_steps(afr: DefaultMirror, in_conflict: bool) -> Iterator[Remedy]:
+    """Rule M6: yield the steps that recover an object which a guarded mirror refuses. None discards a version."""
+    if not afr.mode.is_guarded:
+        return
+    replicas = afr.replicas
+    offline = [name for child, name in enumerate(replicas.names) if child not in replicas.up | replicas.forgotten]
+    if offline:
+        yield Remedy(f"bring {' and '.join(offline)} online")
+    if_lost = f"if {' or '.join(offline)} is lost for good, " if offline else ""
+    if in_conflict:
+        keep = "to keep the newest version of each file in conflict, and the others as conflict copies"
+        yield Remedy.run(if_lost + keep, "resolve", "newest")
+    if offline:
+        yield Remedy.run(f"{if_lost}to see how to replace it", "status")
+    elif not in_conflict:
+        yield Remedy.run("to heal it, or to see what prevents that", "heal")
+
+
 def partial_copy_error(afr: DefaultMirror, incomplete: Collection[int]) -> OSError:
     """Return the error for a file with no complete copy online. It names the replica to bring back."""
     replicas = afr.replicas
@@ -232,6 +267,7 @@ def partial_copy_error(afr: DefaultMirror, incomplete: Collection[int]) -> OSErr
     )
     error = ReplicasDiffer(afr.name, why)
     error.filename = f"{afr.name}: {why}"  # for a caller that does not show `why`
+    with_remedies(error, _recovery_steps(afr, in_conflict=False))
     return error
 
 
@@ -253,7 +289,7 @@ def raise_no_good_copy(afr: DefaultMirror, gfid: Gfid) -> NoReturn:
         raise partial_copy_error(afr, state.incomplete)
     if state is not None and state.file_arbiters:
         reject_if_data_offline(afr, gfid, state.file_arbiters)
-    raise ReplicasDiffer(f"{afr.name}: no copy of {gfid.text} is known to be good")
+    raise undecided(afr, f"no copy of {gfid.text} is known to be good", blame_each_other(afr, gfid))
 
 
 async def inspect(afr: DefaultMirror, call: Call, gfid: Gfid) -> Inspection:

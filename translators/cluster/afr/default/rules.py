@@ -72,12 +72,13 @@ def judge(
     quorum: Quorum,
     witnesses: frozenset[int] = NO_REPLICAS,
     file_arbiters: frozenset[int] = NO_REPLICAS,
+    uncounted: frozenset[int] = NO_REPLICAS,
 ) -> Verdict:
     """Decide whether a fop succeeded and which replicas to blame.
 
     `outcomes` covers only the replicas that were sent the fop. `good_before` are those that were good when it started.
     `file_arbiters` are arbiters, which need no data and so miss none. `witnesses` are the online arbiters, which count
-    towards the quorum.
+    towards the quorum. The `uncounted` replicas do not (rule M6).
 
     1. All failed alike, including a good replica: an error, and the replicas are still identical.
     2. Fewer than a quorum succeeded: an error with an unknown outcome.
@@ -88,7 +89,7 @@ def judge(
     succeeded = frozenset(child for child, outcome in outcomes.items() if outcome.ok)
     if symmetric_error(outcomes.values()) is not None and not outcomes.keys().isdisjoint(good_before):
         return Verdict(succeeded, frozenset(), _refusal(outcomes, good_before))
-    if not quorum.met(succeeded | witnesses):
+    if not quorum.met((succeeded - uncounted) | witnesses):
         error = _refusal(outcomes, good_before)
         if error.errno == errno.ENOSPC and succeeded and len(outcomes) < quorum.children:
             error.filename = f"{error.filename}: {quorum.count} of {quorum.children} replicas must apply a change;"

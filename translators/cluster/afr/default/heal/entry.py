@@ -604,7 +604,7 @@ class DirectoryHeal:
             if len(holding) > 1:
                 await self._separate_gfids(name, holding)
             entry = self.judge.entry(name, holding)
-            if entry.is_undecidable:
+            if entry.is_undecidable and not self.healing.resolving:  # the operator may give up the offline replica
                 raise HealDeferred(f"{_text(name)}: {self.healing.names(self.healing.nonmembers)} must be online first")
             plan = await self.judge.run(plan_entry(entry))
             if isinstance(plan, Split):

@@ -18,7 +18,7 @@ from volgraph.translators.cluster.afr.mirror.locks.held import held
 from volgraph.translators.cluster.afr.mirror.quorum import Quorum
 from volgraph.translators.cluster.afr.mirror.replicas import Inspection, version_of
 
-from ..inspection import INSPECTIONS_MAX, inspect, readable_copies, readable_for
+from ..inspection import INSPECTIONS_MAX, blame_each_other, inspect, readable_copies, readable_for, undecided
 from ..rules import certain
 from ..state import DefaultMirror
 
@@ -165,7 +165,7 @@ def _agreed(afr: DefaultMirror, call: Call, inspection: Inspection) -> frozenset
 
 
 def _no_quorum(afr: DefaultMirror, gfid: Gfid) -> ReplicasDiffer:
-    return ReplicasDiffer(f"{afr.name}: too few copies of {gfid.text} are known to be good")
+    return undecided(afr, f"too few copies of {gfid.text} are known to be good", blame_each_other(afr, gfid))
 
 
 def may_be_undone(afr: DefaultMirror, inspection: Inspection) -> bool:

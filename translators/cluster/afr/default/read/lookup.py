@@ -48,6 +48,7 @@ from volgraph.translators.cluster.afr.mirror.replicas import QUICK_BYTES_MAX, In
 from volgraph.translators.common.missed_changes import LACKED, UNKNOWN
 
 from ..inspection import (
+    blame_each_other,
     inspect,
     inspection_of,
     look,
@@ -57,6 +58,7 @@ from ..inspection import (
     reject_if_stale,
     require_quorum,
     stale_links,
+    undecided,
 )
 from ..journal import LACKING, blame_contents, blame_missing_entries, merged_journal, missed_nothing_at, pre_images_at
 from ..reconcile.databases import refuse_diverged_database
@@ -552,7 +554,7 @@ async def lookup_settled(afr: DefaultMirror, call: Call, loc: Loc) -> LookedUp:
         reply = await lookup(afr, call, loc)
     is_readable = afr.replicas.last_readable(gfid) and gfid not in afr.replicas.unverified
     if call.asked(CONTENT_KEY) is not None and not is_readable:
-        raise ReplicasDiffer(f"{afr.name}: no copy of {gfid.text} is known to be good")
+        raise undecided(afr, f"no copy of {gfid.text} is known to be good")
     return reply
 
 
@@ -603,7 +605,7 @@ async def _holders_of_disputed(
     selection = await _select(afr, call, directory, loc.name, objects)
     if selection is None:
         if settled:
-            raise ReplicasDiffer(f"{afr.name}: {loc.name!r} must be healed first")
+            raise undecided(afr, f"{loc.name!r} must be healed first", blame_each_other(afr, loc.parent))
         if _failed_with(outcomes, errno.ESTALE):
             await afr.protocol.repairs.settle_ancestors(loc.parent)
         await afr.protocol.repairs.settle(loc.parent, loc.name)
@@ -653,7 +655,7 @@ def _agreed_holders(
 ) -> frozenset[int]:
     """Return the replicas in `versions`. Raise unless they have exactly one object."""
     if difference := conflict(versions.values()):
-        raise ReplicasDiffer(f"{afr.name}: {difference}")
+        raise undecided(afr, difference, in_conflict=True)
     if not versions:
         raise _absent(afr, outcomes, voters)
     return frozenset(versions)

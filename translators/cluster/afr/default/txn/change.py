@@ -22,7 +22,6 @@ from volgraph.graph import (
     Removed,
     Renamed,
     Xdata,
-    fail,
     is_outcome_unknown,
     outcome_unknown,
     wind,
@@ -33,7 +32,7 @@ from volgraph.translators.cluster.afr.mirror.changelog import CONTENTS, Kind, Up
 from volgraph.translators.cluster.afr.mirror.quorum import contents_of
 from volgraph.translators.common.missed_changes import NOTHING, PreImage, PreImageXdata, ours
 
-from ..rules import Verdict, fail_gfid_mismatches, fail_short_writes, judge, unanimous
+from ..rules import fail_gfid_mismatches, fail_short_writes, judge, unanimous
 from ..state import DefaultMirror
 from .fast_paths import FastTransaction
 from .runner import Outcomes, Phase, Phases
@@ -222,10 +221,8 @@ class Change[R]:
         fail_short_writes(outcomes)
         fail_gfid_mismatches(outcomes, participants.good, self.call.asked("gfid-req"))
         quorum, file_arbiters = transaction.afr.replicas.quorum, participants.file_arbiters
-        verdict = judge(outcomes, participants.good, quorum, participants.live_arbiters, file_arbiters)
-        if verdict.error is None and transaction.lacks_current_quorum(verdict.succeeded):
-            below_quorum = fail(errno.ENOTCONN, f"{transaction.afr.name}: too few current copies took the change")
-            verdict = Verdict(verdict.succeeded, frozenset(), below_quorum, outcome_unknown=True)
+        witnesses, uncounted = participants.live_arbiters, transaction.uncounted
+        verdict = judge(outcomes, participants.good, quorum, witnesses, file_arbiters, uncounted)
         self.error = verdict.error
         if verdict.error is not None:
             if verdict.outcome_unknown:

@@ -171,10 +171,10 @@ class OpenTransactions:
     def entered(self, gfid: Gfid, claim: Claim) -> OpenTransaction | None:
         """Join the object's transaction and acquire `claim` without waiting.
 
-        Return None if there is no open transaction or an earlier change overlaps.
+        Return None if there is no usable transaction or an earlier change overlaps.
         """
         transaction = self._by_gfid.get(gfid)
-        if transaction is None or transaction.closing or not transaction.opened_at:
+        if transaction is None or transaction.closing or not transaction.opened_at or transaction.lacks_current_quorum:
             return None
         if not transaction.try_enter(claim):
             return None
@@ -200,7 +200,8 @@ class OpenTransactions:
         """Join the object's transaction, created with `begin` if there is none, and wait to acquire `claim`.
 
         A caller that is cancelled while waiting stops counting as a user. If the change that it waited for has an
-        unknown outcome, it begins another transaction, which settles that change first.
+        unknown outcome, it begins another transaction, which settles that change first. So it does if too few current
+        copies remain, as when the mirror has become guarded since the transaction began (rule M6).
         """
         while True:
             transaction = await self._join(call, target, begin)
@@ -209,9 +210,9 @@ class OpenTransactions:
             except BaseException:
                 self.remove_user(transaction)
                 raise
-            if not transaction.outcome_unknown:
+            if not transaction.outcome_unknown and not transaction.lacks_current_quorum:
                 return transaction
-            self.leave(transaction, claim)
+            self.leave(transaction, claim, closes=True)
 
     def try_complete(
         self, transaction: OpenTransaction, claim: Claim, change: Change[Any], closes: bool = False

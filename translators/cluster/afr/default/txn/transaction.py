@@ -50,7 +50,7 @@ from volgraph.graph import (
     host,
     outcome_unknown,
 )
-from volgraph.graph.errors import ABSENT, ReplicasDiffer
+from volgraph.graph.errors import ABSENT
 from volgraph.graph.xdata import BYPASS_KEY, CHECK_ONLY_KEY, MISSED_KEY
 from volgraph.translators.cluster.afr.mirror.changelog import (
     NO_REPLICAS,
@@ -65,7 +65,7 @@ from volgraph.translators.cluster.afr.mirror.lock_types import Lock
 from volgraph.translators.cluster.afr.mirror.quorum import combined_error, is_unsettled
 from volgraph.translators.common.missed_changes import PreImage, page_of
 
-from ..inspection import partial_copy_error
+from ..inspection import blame_each_other, partial_copy_error, undecided
 from ..journal import contents_pre_images
 from ..state import DefaultMirror
 from ..tombstones import may_be_removed, require_existing
@@ -499,7 +499,8 @@ class Transaction:
         if not self._check_quorum(participants.live):
             return False
         if not participants.good:
-            self.error = ReplicasDiffer(f"{self.afr.name}: no copy of {self.gfids[0].text} is known to be good")
+            fact = f"no copy of {self.gfids[0].text} is known to be good"
+            self.error = undecided(self.afr, fact, in_conflict=True)
         return bool(participants.good)
 
     def _cache_may_be_outdated(self) -> bool:
@@ -544,25 +545,46 @@ class Transaction:
                 return False
             if self.kind is Kind.DATA:
                 yield from self._drop_shorter(unsettled)
-        if self.lacks_current_quorum(participants.live):
-            too_few = ReplicasDiffer(f"{self.afr.name}: too few copies of {self.gfids[0].text} are current")
-            self.error = too_few if self.settled else InDoubt()
+        if not self._check_current_copies():  # before a stale copy is flagged as partial
             return False
         if participants.stale_inode:
             yield from self._prepare_stale_copies()
-        if not self._may_proceed():
+        if not self._may_proceed() or not self._check_current_copies():
             return False
         if self.kind is Kind.ENTRY:
             participants.stale_entries = frozenset(participants.live - participants.good)
         return True
 
-    def lacks_current_quorum(self, children: Collection[int]) -> bool:
-        """Rule M6: in a guarded mirror, a stale copy takes a change to a file but does not count towards its quorum."""
-        participants = self.participants
-        if not participants.stale_on_disk or self.kind is Kind.ENTRY or not self.afr.mode.is_guarded:
-            return False
-        current = participants.current_on_disk.intersection(children)
-        return not self.afr.replicas.quorum.met(current | participants.live_arbiters)
+    @property
+    def uncounted(self) -> frozenset[int]:
+        """Rule M6: the replicas of a guarded mirror that take a change to a file, but do not count towards its quorum.
+
+        These are the stale ones, and the suspect ones that may have lost earlier data. An inner mirror counts the
+        latter: it reports itself as suspect if they matter, and the mirror above must then write to it to heal it.
+        """
+        afr, participants = self.afr, self.participants
+        if not afr.mode.is_guarded or self.kind is Kind.ENTRY:
+            return NO_REPLICAS
+        uncounted = participants.stale_on_disk - participants.file_arbiters
+        if afr.suspects.children and self.kind is Kind.DATA and not afr.is_inner:
+            current = participants.current_on_disk
+            uncounted |= current - afr.suspects.prefer_trusted(current)
+        return uncounted
+
+    @property
+    def lacks_current_quorum(self) -> bool:
+        """Whether the participants would be a quorum only with the `uncounted` ones."""
+        uncounted = self.uncounted
+        return bool(uncounted) and not self.afr.replicas.quorum.met(self.participants.live - uncounted)
+
+    def _check_current_copies(self) -> bool:
+        """Return False and set `error` if the object must be healed first, or if a heal has not helped."""
+        if not self.lacks_current_quorum:
+            return True
+        fact = f"too few copies of {self.gfids[0].text} are current"
+        in_conflict = blame_each_other(self.afr, self.gfids[0])
+        self.error = undecided(self.afr, fact, in_conflict) if self.settled else InDoubt()
+        return False
 
     def _register_dirty(self) -> None:
         """Register this transaction's dirty flags on directories, just before the pre-op is sent."""
@@ -616,7 +638,7 @@ class Transaction:
         rule = "the longest copy wins after an interrupted write"
         self.afr.heal_log.record(Step.EXCLUDE, Loc(self.gfids[0]), shorter, sizes.keys() - shorter, rule)
         for child in shorter:
-            error = ReplicasDiffer(f"{self.afr.name}: a failed write to {self.gfids[0].text} must be healed first")
+            error = undecided(self.afr, f"a failed write to {self.gfids[0].text} must be healed first")
             outcomes[child] = Outcome(outcomes[child].child, error=error)
         self.drop(outcomes)
 
@@ -696,7 +718,8 @@ class Transaction:
         participants = self.participants
         outcomes = yield self._sync_phase(participants.live - participants.file_arbiters)
         kept = frozenset(child for child, outcome in outcomes.items() if outcome.ok)
-        if kept & participants.good and self.afr.replicas.quorum.met(kept | participants.live_arbiters):
+        voters = (kept - self.uncounted) | participants.live_arbiters
+        if kept & participants.good and self.afr.replicas.quorum.met(voters):
             self.note_success(frozenset(range(len(self.afr.replicas.keys.pending))) - kept - participants.file_arbiters)
             return True
         refused = frozenset(outcomes) - kept - {c for c, each in outcomes.items() if each.errno == errno.ENOTCONN}
