@@ -229,7 +229,7 @@ def undecided(afr: DefaultMirror, fact: str, in_conflict: bool = False) -> Repli
     `in_conflict` means that there are several whole versions, between which the operator can choose.
     """
     error = ReplicasDiffer(f"{afr.name}: {fact}")
-    with_remedies(error, _recovery_steps(afr, in_conflict))
+    with_remedies(error, [*_recovery_steps(afr, in_conflict)])
     return error
 
 
@@ -267,7 +267,7 @@ def partial_copy_error(afr: DefaultMirror, incomplete: Collection[int]) -> OSErr
     )
     error = ReplicasDiffer(afr.name, why)
     error.filename = f"{afr.name}: {why}"  # for a caller that does not show `why`
-    with_remedies(error, _recovery_steps(afr, in_conflict=False))
+    with_remedies(error, [*_recovery_steps(afr, in_conflict=False)])
     return error
 
 
