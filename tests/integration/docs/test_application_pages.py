@@ -17,6 +17,7 @@ from volgraph.graph import Types, options_of
 from volgraph.testing import LATE, REPLY_LOST, FaultInjector, Where
 from volgraph.translators import Afr, Memory
 from volgraph.translators.base import PathStore
+from volgraph.translators.cluster.afr.mirror.mode import LAGGARD_SECONDS
 
 GUIDE = ROOT / "docs/guide"
 
@@ -48,6 +49,7 @@ def test_timeout_table_has_every_timeout_option_with_its_declared_default():
     classes = {names[0]: cls for cls, names in by_class(Types()).items() if cls.__module__.startswith("volgraph.")}
     classes["PathStore"] = PathStore
     declared = {(each.key, name): each.default for name, cls in classes.items() for each in options_of(cls)}
+    declared["laggard-timeout", "cluster/afr"] = LAGGARD_SECONDS  # derived, if the option is left out
     rows = re.findall(r"^\| `(\S+)` \| `(\S+)` \| (\S+)", (GUIDE / "timeouts.md").read_text(), re.MULTILINE)
     printed = {(key, name): float(default) for key, name, default in rows}
 
