@@ -99,8 +99,9 @@ def bricks(*names):
     return "".join(volume(name, "storage/posix", f"option directory {Path(name).resolve()}") for name in names)
 
 
-def new_mirror(replicas="ab"):
-    Path("m.vol").write_text(bricks(*replicas) + volume("mirror", "cluster/afr", f"subvolumes {' '.join(replicas)}"))
+def new_mirror(replicas="ab", *options):
+    lines = [*(f"option {each}" for each in options), f"subvolumes {' '.join(replicas)}"]
+    Path("m.vol").write_text(bricks(*replicas) + volume("mirror", "cluster/afr", *lines))
 
 
 def write(terminal, path, text):
@@ -108,8 +109,8 @@ def write(terminal, path, text):
     terminal.quietly(f"cp upload {path}")
 
 
-def used_mirror(terminal, replicas="ab"):
-    new_mirror(replicas)
+def used_mirror(terminal, replicas="ab", *options):
+    new_mirror(replicas, *options)
     write(terminal, "m.vol:/f", "first")
 
 
@@ -205,7 +206,7 @@ def full_directory_beside_an_empty_one(terminal):
 
 @situation
 def replica_left_out_of_the_spec(terminal):
-    used_mirror(terminal, "abc")
+    used_mirror(terminal, "abc", "strict-writes off")
     Path("old.vol").write_text(mirror_volfile(Path("a").resolve(), Path("b").resolve()))
     terminal.show("status old.vol")
 

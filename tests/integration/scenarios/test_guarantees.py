@@ -317,6 +317,7 @@ def test_remote_replicas_without_quorum_get_split_brain_warning(copies: int, opt
     names = "abc"[:copies]
     client = "volume {0}\n type protocol/client\n option remote-host nas\n option remote-subvolume {0}\nend-volume\n"
     bricks = "".join(map(client.format, names))
+    options += "\n option strict-writes off"
     spec = parse(f"{bricks}volume m\n type cluster/afr\n {options}\n subvolumes {' '.join(names)}\nend-volume\n")
     warnings = [each for each in link(spec).warnings if "nothing is mirrored" not in each]
 

@@ -1,4 +1,4 @@
-"""Disk failures in a mirror of two pools with two disks each."""
+"""Disk failures in a mirror of two pools with two disks each, under the blame rules without a quorum."""
 
 import errno
 import os
@@ -27,6 +27,7 @@ volume R
 end-volume
 volume mirror
   type cluster/afr
+  option strict-writes off
   option self-heal-daemon off
   subvolumes L R
 end-volume

@@ -22,6 +22,7 @@ from tests.support.commands import command
 from tests.support.daemon.kept_mirror import served_mirror
 from tests.support.gluster.volfiles import volume
 from tests.support.mirror_kinds import RECOMMENDED
+from tests.support.rules import BLAME
 from tests.support.simulation.silence import servers
 from tests.support.waiting import HANG_SECONDS
 from volgraph.daemon import schedule
@@ -106,7 +107,7 @@ def test_until_healthy_only_heals_and_status_advises_a_scrub(tmp_path):
 def test_until_healthy_scrubs_for_a_mirror_above(tmp_path):
     (tmp_path / "far").mkdir()
     far = volume("far", "storage/posix", {"directory": tmp_path / "far"})
-    above = far + volume("outer", "cluster/afr", {"self-heal-daemon": "off"}, "mirror", "far")
+    above = far + volume("outer", "cluster/afr", {**BLAME, "self-heal-daemon": "off"}, "mirror", "far")
 
     assert command("heal", "--until-healthy", "60", str(crashed_mirror(tmp_path, "abc", above))).returncode == 0
     assert {(tmp_path / name / "d1/f1").read_bytes() for name in ("a", "b", "c", "far")} == {b"new"}
