@@ -21,11 +21,13 @@ from volgraph.graph import (
     LockType,
     NewAttributes,
     XattropKind,
+    children_first,
     features_of,
     host,
 )
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.xdata import IF_TARGET_KEY
+from volgraph.translators.cluster.afr import Afr
 from volgraph.vfs.put import why_no_conditions
 
 from .harness import OTHER, OWNER, Chapter, FopBench, NotApplicable, at, holds, same
@@ -517,8 +519,15 @@ async def readdir_reports_correct_or_unknown_file_type(bench: FopBench) -> None:
         holds(entry.kind in (wanted[entry.name], 0), f"kind of {entry.name!r}: {entry.kind}")
 
 
+def _require_listed_attributes(bench: FopBench) -> None:
+    for node in children_first(bench.top):
+        if isinstance(node, Afr) and node.mode.strict_reads and not node.is_strict:
+            raise NotApplicable(f"{node.name} reads strictly under the blame rules, and so lists no attributes")
+
+
 @directories()
 async def readdirp_returns_iatt_of_each_entry(bench: FopBench) -> None:
+    _require_listed_attributes(bench)
     wanted = {b"f": await bench.file(b"f", b"123"), b"d": await bench.directory(b"d")}
     found = {entry.name: entry.iatt and entry.iatt.gfid for entry in await bench.listed(plus=True)}
     same(found, wanted, "gfids")
@@ -526,6 +535,7 @@ async def readdirp_returns_iatt_of_each_entry(bench: FopBench) -> None:
 
 @directories()
 async def readdirp_returns_xattrs_requested_in_xdata(bench: FopBench) -> None:
+    _require_listed_attributes(bench)
     gfid = await bench.file(b"f")
     await bench.top.setxattr(bench.call(), Loc(gfid), {"user.colour": b"RED"})
     fd = await bench.opened_directory()
