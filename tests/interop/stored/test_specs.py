@@ -153,6 +153,10 @@ def test_released_deployment_is_served_used_and_renewed(release, deployment, tmp
     assert (deployment / "servers/127.0.0.2/ca.pem").read_text() == before["authority/ca.pem"]
 
 
+STRICT_LINE = "  option strict-writes on\n"
+DERIVED_LINES = "  option strict-reads on\n  option laggard-timeout 2\n"
+
+
 @first_and_last("0.4.0")
 def test_released_directory_gets_the_present_scripts_and_units(release, tmp_path):
     def files_after(write, directory, *words):
@@ -164,4 +168,7 @@ def test_released_directory_gets_the_present_scripts_and_units(release, tmp_path
     for number, words in enumerate([(), ("--grow", "d:/x")]):
         released = files_after(release.command, tmp_path / f"released{number}", *words)
         present = files_after(command, tmp_path / f"present{number}", *words)
+        for name, text in present.items():
+            if name.name == "data.vol":  # it keeps the options that a mirror now derives
+                present[name] = text.replace(STRICT_LINE, STRICT_LINE + DERIVED_LINES)
         assert released == present
