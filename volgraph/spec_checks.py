@@ -28,7 +28,7 @@ from volgraph.graph.status.text import UNNAMED
 from volgraph.graph.translator import implementation_of
 from volgraph.translators.base.block_transform import is_transform
 from volgraph.translators.storage.strict_mode import ModeUser, endpoint_of, obstacle_in
-lazy from volgraph.translators.cluster.afr import Afr, Obstacle, Reason, mode_of, weakness
+lazy from volgraph.translators.cluster.afr import Afr, Forecast, Obstacle, Reason, weakness, with_modes
 
 from .text import spec_words
 from .vfs.bricks import same_exports
@@ -147,10 +147,12 @@ def nesting_warnings(graph: Graph, others: Iterable[Graph], name: str = "") -> I
     for mirror in mirrors_in(graph.nodes):  # the lowest first
         below = [node for node in children_first(mirror) if node in over_strict]
         over_strict.difference_update(below)
-        if isinstance(mirror, Afr) and mirror.is_strict:
-            if obstacle := served_obstacle(mirror, exports):
-                yield downgrade_warning(mirror, obstacle, spec_words(graph, name))
-        elif below and not (isinstance(mirror, Afr) and mode_of(mirror, mirror.mode.obstacle, True).is_guarded):
+        served = [export.node for client in below for export in exports[client]]
+        afr = with_modes([mirror]).get(mirror)
+        if afr is not None and afr.is_strict:
+            if obstacle := served_obstacle(afr, exports):
+                yield downgrade_warning(afr, obstacle, spec_words(graph, name))
+        elif below and (afr is None or not Forecast.of(afr, None, served).mode.is_guarded):
             names = ", ".join(node.name for node in below)
             yield (
                 f"volume {mirror.name}: it lacks the guarantees of the strict mirrors behind {names}, and can read"

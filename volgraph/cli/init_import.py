@@ -13,11 +13,11 @@ from itertools import count
 import attrs
 from attrs import define, field
 
-from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Gfid, Loc, Translator, host
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Gfid, Graph, Loc, Translator, Xdata, host
 from volgraph.graph.admin import STATE_DIRECTORY
 from volgraph.graph.errors import ABSENT, DAMAGED, UNUSABLE
 from volgraph.graph.helpers import NO_FILES, entries_of
-from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.logs import best_effort, get_logger, ignoring
 from volgraph.graph.replies import DIRECTORY
 from volgraph.graph.status import SPEC, Remedy, refusal
 from volgraph.translators import Posix
@@ -97,6 +97,18 @@ async def read_bricks(members: Sequence[Member], wait: float) -> list[Brick]:
     return bricks
 
 
+async def peek_root(name: str, directory: str) -> Xdata:
+    """Return the xattrs of a brick's root. Only a sidecar needs a dry run, which raises EBUSY if it is in use."""
+    if not os.path.isdir(os.path.join(directory, STATE_DIRECTORY)):
+        return {}
+    with best_effort(log):  # the file system may have no xattrs
+        xattrs = {key: os.getxattr(directory, key) for key in os.listxattr(directory)}
+        if mirror_labels(xattrs):
+            return xattrs
+    async with as_dry_run(Graph(Posix(name, directory=directory))) as graph:
+        return (await graph.top.lookup(ALL_XATTRS, ROOT_LOC)).xdata or {}
+
+
 async def _read_brick(member: Member, node: Translator) -> Brick:
     xattrs = (await node.lookup(ALL_XATTRS, ROOT_LOC)).xdata or {}
     top_level = await _entries(node, ROOT_GFID)
@@ -126,18 +138,22 @@ async def _entries(node: Translator, gfid: Gfid) -> list[Loc]:
     return [Loc(parent=gfid, name=each.name) for each in entries if each.name not in NO_FILES]
 
 
+def _namespace_places(bricks: Sequence[Brick], specs: Specs) -> list[Member]:
+    """Return where `init` creates a namespace: beside the spec, under any name, or beside the members."""
+    beside = os.path.dirname(specs.namespace.directory)
+    has_namespace = any(label.own == NAMESPACE_ID for brick in bricks for label in brick.labels.values())
+    names = [] if has_namespace else [name for name in sorted(os.listdir(beside)) if name.endswith(NAMESPACE_SUFFIX)]
+    places = [attrs.evolve(specs.namespace, directory=os.path.join(beside, name)) for name in names]
+    found = {each.directory: each for each in (*places, *(brick.member.namespace for brick in bricks))}
+    given = {brick.member.directory for brick in bricks}
+    return [member for directory, member in found.items() if directory not in given]
+
+
 async def with_namespace(bricks: Sequence[Brick], specs: Specs, wait: float) -> Sequence[Brick]:
-    """Add the namespace that `init` has created beside the spec, under any name, or beside the `bricks`."""
-    pools = [label for brick in bricks for label in brick.labels.values() if label.is_pool]
-    if not pools:
-        return bricks
-    beside, ids = os.path.dirname(specs.namespace.directory), {label.own for label in pools}
-    names = [] if NAMESPACE_ID in ids else [name for name in os.listdir(beside) if name.endswith(NAMESPACE_SUFFIX)]
-    places = [attrs.evolve(specs.namespace, directory=os.path.join(beside, name)) for name in sorted(names)]
-    members = {each.directory: each for each in (*places, *(brick.member.namespace for brick in bricks))}
-    given, candidates = {brick.member.directory for brick in bricks}, list[Brick]()
-    ids -= {NAMESPACE_ID}
-    for member in (each for each in members.values() if each.directory not in given):
+    """Add the bricks of a pool's namespace that are not among the `bricks`, if they are where `init` created them."""
+    ids = {label.own for brick in bricks for label in brick.labels.values() if label.is_pool} - {NAMESPACE_ID}
+    candidates = list[Brick]()
+    for member in _namespace_places(bricks, specs) if ids else ():
         try:
             candidates += await read_bricks([member], wait)
         except OSError as error:

@@ -17,7 +17,7 @@ from volgraph.graph import Graph, Translator
 from volgraph.graph.admin import Following, Remote, mirrors_in
 from volgraph.graph.graph import DEPTH_MAX, depth_of, sites_of, written_children
 from volgraph.graph.translator import implementation_of
-from volgraph.translators.cluster.afr import Afr, Obstacle, Quorum, is_cluster, mode_of, quorum_of
+from volgraph.translators.cluster.afr import Afr, Forecast, Obstacle, Quorum, with_modes
 from volgraph.translators.storage.strict_mode import endpoint_of
 
 from ..spec_checks import Export, exports_behind, served_obstacle
@@ -136,8 +136,8 @@ class _Model:
     conditions: dict[str, None] = field(factory=dict)
 
     def part_of(self, node: Translator, place: _Place, is_replica: bool = False) -> _Part:
-        if isinstance(node, Afr) and len(node.children) > 1:
-            return self._mirror(node, place, is_replica)
+        if (mirror := with_modes([node]).get(node)) and len(node.children) > 1:
+            return self._mirror(mirror, place, is_replica)
         if (remote := implementation_of(node, Remote)) is not None and not node.below:
             return self._client(node, remote, place, is_replica)
         if not node.below:
@@ -164,22 +164,16 @@ class _Model:
 
     def _mirror(self, afr: Afr, place: _Place, is_replica: bool) -> _Part:
         served = [each.node for child in afr.children for each in place.exports.get(endpoint_of(child), ())]
-        is_stacked = is_replica or any(map(is_cluster, (*written_children(afr), *served)))
-        obstacle = afr.mode.obstacle or self._stored.get(afr) or served_obstacle(afr, place.exports)
-        mode = mode_of(afr, obstacle, is_stacked)
-        if mode.may_fall_back and sites_of(afr) and afr not in self._stored:  # a stored tree has other quorums
+        forecast = Forecast.of(afr, self._stored.get(afr) or served_obstacle(afr, place.exports), served, is_replica)
+        if forecast.mode.may_fall_back and sites_of(afr) and afr not in self._stored:  # a stored tree has other quorums
             self.conditions["its bricks are new or converted"] = None
         self.has_mirror = True
-        self.may_be_stale |= not (mode.is_strict or (mode.is_guarded and mode.strict_reads))
+        self.may_be_stale |= forecast.may_read_stale
 
-        replicas = afr.children if mode.is_strict else written_children(afr)
-        parts = {child: self.part_of(child, place, is_replica=True) for child in replicas}
-        quorum = mode.quorum
-        if replicas != afr.children:  # a flattened tree falls back to its sites
-            quorum = quorum_of(afr.quorum_type or "auto", afr.quorum_count, len(replicas))
-        with_data = min(afr.wanted_copies.numbers) - afr.arbiter_count
-        part = _Part.of([_Part.of([*parts.values()], quorum), _any_of([*parts.values()][:with_data])])
-        if sites := [child for child in written_children(afr) if isinstance(child, Afr)]:
+        parts = {child: self.part_of(child, place, is_replica=True) for child in forecast.replicas}
+        replicas = [*parts.values()]
+        part = _Part.of([_Part.of(replicas, forecast.quorum), _any_of(replicas[: forecast.with_data])])
+        if sites := with_modes(written_children(afr)):
             part.sites = {_Unit(site.name, "site"): _units_of(site, parts) for site in sites}
         return part
 

@@ -19,7 +19,7 @@ def in_tmp_path(tmp_path, monkeypatch):
 
 
 def mirror(names, name="m", **options):
-    return Afr(name, [*map(Memory, names)], **options)
+    return Afr(name, [Posix(each, directory=each) for each in names], **options)
 
 
 def tree(*sites):

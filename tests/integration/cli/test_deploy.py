@@ -9,7 +9,7 @@ import shutil
 import socket
 import ssl
 import subprocess
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -19,7 +19,7 @@ from cryptography import x509
 import volgraph
 from tests.support.commands import VOLGRAPH, command, shell_environment
 from tests.support.docs import code_blocks
-from tests.support.init import fill, refused, remote, snapshot, succeeds
+from tests.support.init import fill, refused, remote, snapshot, strict_mirrors, succeeds
 from tests.support.paths import ROOT
 from volgraph.admin.health import Health
 from volgraph.cli.deploy import layout, units
@@ -702,6 +702,21 @@ def serving(spec):
             yield
         finally:
             server.terminate()
+
+
+@pytest.mark.nightly
+def test_installed_pool_of_mirrors_is_created_by_its_first_client(install, tmp_path):
+    deploy("--pool", "--replicas", "3", "--mount", f"{tmp_path}/mnt", *remote(*"abcdef"))
+    Path("bin/volgraph").write_text(f'#!/bin/sh\nexec {shlex.join(VOLGRAPH)} "$@"\n')
+    assert install(directory="D/servers/127.0.0.1")[0] == 0
+
+    with ExitStack() as servers:
+        for name in "bcdef":
+            servers.enter_context(volgraph.open_sync(ETC / f"data.{name}.vol"))
+        with volgraph.open_sync(ETC / "data.a.vol"), volgraph.open_sync("D/client/data.vol") as volume:
+            volume.write_text("/letter", "dear")
+        assert strict_mirrors("D/client/data.vol") == ["mirror1", "mirror2", "namespace"]
+        assert succeeds("cat", "D/client/data.vol:/letter") == "dear"
 
 
 @pytest.mark.soak

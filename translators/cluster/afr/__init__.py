@@ -5,6 +5,7 @@
     default        the blame rules: pending counters, and heals that merge histories
     strict         the strict protocol: terms, and every change on a majority
     conversion     switching a volume from one protocol to the other
+    forecast       the mode and the quorum that a mirror will have, before it starts
 
 Neither protocol imports the other, and the mirror imports neither.
 """
@@ -12,17 +13,19 @@ Neither protocol imports the other, and the mirror imports neither.
 from volgraph.graph.healing import HealItem, HealReport
 
 from .afr import Afr
-from .mirror.mode import STRICT_REPLICAS_MIN, Obstacle, Reason, is_cluster, mode_of, obstacle_on, weakness
-from .mirror.quorum import Quorum, quorum_of
+from .mirror.mode import STRICT_REPLICAS_MIN, Obstacle, Reason, obstacle_on, weakness
+from .mirror.quorum import Quorum
 from .mirror.scan import blamed_replicas
 from .mirror.superblock import mirror_labels
 lazy from .conversion import HEAL_FIRST, Converter, have_equal_roots, inner_mirrors, leaves_of, mirrors_of_bricks
+lazy from .forecast import Forecast, with_modes
 
 __all__ = [
     "HEAL_FIRST",
     "STRICT_REPLICAS_MIN",
     "Afr",
     "Converter",
+    "Forecast",
     "HealItem",
     "HealReport",
     "Obstacle",
@@ -31,12 +34,10 @@ __all__ = [
     "blamed_replicas",
     "have_equal_roots",
     "inner_mirrors",
-    "is_cluster",
     "leaves_of",
     "mirror_labels",
     "mirrors_of_bricks",
-    "mode_of",
     "obstacle_on",
-    "quorum_of",
     "weakness",
+    "with_modes",
 ]

@@ -20,7 +20,7 @@ from volgraph.graph.status import Remedy, refusal
 from volgraph.graph.status.text import counted, sh_quoted
 from volgraph.opening import PORT, graph_of
 from volgraph.text import quoted
-from volgraph.translators.cluster.afr import STRICT_REPLICAS_MIN, Afr
+from volgraph.translators.cluster.afr import STRICT_REPLICAS_MIN, Afr, with_modes
 from volgraph.volspec import Spec, load, parse
 
 from ..common import UsageError, report
@@ -112,9 +112,8 @@ class Deployment:
     def mirror(self) -> Afr:
         """The mirror of the clients' spec. Without `strict-writes on`, only its bricks know whether it is strict."""
         spec = self.spec
-        mirror = graph_of(spec, serve=False).node(mirror_of(spec).name.text)
-        assert isinstance(mirror, Afr)
-        return mirror
+        node = graph_of(spec, serve=False).node(mirror_of(spec).name.text)
+        return with_modes([node])[node]
 
     def require_flat(self) -> None:
         """Raise EINVAL unless the clients reach each replica of their mirror directly."""
