@@ -290,6 +290,12 @@ async def test_reads_and_a_sweep_survive_a_membership_change_at_any_request(even
 
 # --- planted bugs -----------------------------------------------------------------------------------------------------
 
+
+def witnesses_without_offline_holders(real, copies, replicas):
+    with mock.patch.object(rules, "lacks_holder", return_value=False):
+        return real(copies, replicas)
+
+
 reads_beside_scrub = test_both_clients_read_while_a_scrub_pauses_after_each_comparison_and_record
 
 PLANTED = {
@@ -325,7 +331,7 @@ PLANTED = {
         test_attributes_after_a_power_loss_need_no_file_data,
     ),
     "a strict stat disregards an offline holder": (
-        wrapping(rules, "attribute_witnesses", lambda real, copies, replicas, *_: real(copies, replicas, False)),
+        wrapping(rules, "attribute_witnesses", witnesses_without_offline_holders),
         test_strict_stat_is_not_contradicted_by_a_holder_that_has_kept_its_power,
     ),
     "witnesses need not agree": (returning(reads.Reader, "_digest"), test_stat_recovers_copies_that_disagree),
