@@ -68,7 +68,8 @@ def test_failure_is_shrunk_to_a_plan_that_replays():
     with pytest.raises(testing.CheckFailed) as caught:
         testing.check_simulation(tree, workload=[steps], faults=[], linearizable=True)
 
-    history = eval(re.search(r"^simulate\(.*^\)", str(caught.value), re.DOTALL | re.MULTILINE)[0])
+    plan = re.search(r"^simulate\(.*^\)", str(caught.value), re.DOTALL | re.MULTILINE)[0]
+    history = eval(plan, vars(testing) | globals())
     assert (history.tree, broken(history)) == (tree, {"no-stale-reads"})
     assert len(history.workload[0]) < len(steps)
 

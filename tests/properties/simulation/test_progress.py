@@ -79,7 +79,8 @@ def test_needless_failure_is_reported_with_a_plan_that_replays():
     with pytest.raises(testing.CheckFailed) as caught:
         testing.check_simulation(REFUSING, workload=MKDIR, faults=[], progress=True)
 
-    history = eval(re.search(r"^simulate\(.*^\)", str(caught.value), re.DOTALL | re.MULTILINE)[0])
+    plan = re.search(r"^simulate\(.*^\)", str(caught.value), re.DOTALL | re.MULTILINE)[0]
+    history = eval(plan, vars(testing) | globals())
     assert broken(history) == {"majority-progress"}
     assert not broken(simulate(REFUSING, MKDIR, linearizable=True))
 
