@@ -17,7 +17,15 @@ from .mirror.mode import STRICT_REPLICAS_MIN, Obstacle, Reason, obstacle_on, wea
 from .mirror.quorum import Quorum
 from .mirror.scan import blamed_replicas
 from .mirror.superblock import mirror_labels
-lazy from .conversion import HEAL_FIRST, Converter, have_equal_roots, inner_mirrors, leaves_of, mirrors_of_bricks
+lazy from .conversion import (
+    HEAL_FIRST,
+    Converter,
+    as_stored,
+    have_equal_roots,
+    inner_mirrors,
+    leaves_of,
+    mirrors_of_bricks,
+)
 lazy from .forecast import Forecast, with_modes
 
 __all__ = [
@@ -31,6 +39,7 @@ __all__ = [
     "Obstacle",
     "Quorum",
     "Reason",
+    "as_stored",
     "blamed_replicas",
     "have_equal_roots",
     "inner_mirrors",

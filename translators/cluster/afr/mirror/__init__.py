@@ -38,7 +38,8 @@ Services:
 
 For the operator:
 
-    options        the options and their validation; per-file replica counts
+    options        the options; per-file replica counts
+    settings       their validation, and the flattening of trees
     policy         the policies that choose between versions
     status         problems and remedies
     report         wording and errors in heal reports

@@ -8,7 +8,6 @@ were written, so a derived value is never saved in a spec or compared between pr
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum, auto
-from typing import TYPE_CHECKING
 
 from attrs import frozen
 
@@ -20,11 +19,9 @@ from volgraph.graph.translator import implementation_of
 from volgraph.translators.storage.changelog import COUNT_KEY
 from volgraph.translators.storage.strict_mode import BrickKind, Mode, ModeMarker, ModeUser, kind_of, obstacle_in
 
+from .options import AfrOptions
 from .quorum import Quorum, quorum_of
 from .superblock import decode, identities
-
-if TYPE_CHECKING:
-    from .options import AfrSettings
 
 STRICT_REPLICAS_MIN = 3
 LAGGARD_SECONDS = 2.0
@@ -92,13 +89,13 @@ class MirrorMode:
         return self.is_strict and self.choice is Choice.DERIVED
 
 
-def choice_of(afr: AfrSettings) -> Choice:
+def choice_of(afr: AfrOptions) -> Choice:
     if afr.strict_writes is None:
         return Choice.DERIVED
     return Choice.CHOSEN if afr.strict_writes else Choice.REFUSED
 
 
-def mode_of(afr: AfrSettings, obstacle: Obstacle | None, is_stacked: bool) -> MirrorMode:
+def mode_of(afr: AfrOptions, obstacle: Obstacle | None, is_stacked: bool) -> MirrorMode:
     """Rule M2: derive the options that were left out. `is_stacked`: the mirror is a site, or a replica is a cluster."""
     choice, count = choice_of(afr), len(afr.children)
     obstacle = obstacle if choice is Choice.DERIVED else None
@@ -146,7 +143,7 @@ def is_cluster(replica: Translator) -> bool:
 # --- what the spec allows ---------------------------------------------------------------------------------------------
 
 
-def option_conflicts(afr: AfrSettings, replicas: int) -> Iterator[tuple[str, str]]:
+def option_conflicts(afr: AfrOptions, replicas: int) -> Iterator[tuple[str, str]]:
     """Yield the key of each option that a strict mirror of this many replicas cannot honour, with the reason."""
     has_arbiters = False
     with suppress(ValueError):  # an invalid option is reported separately
@@ -168,7 +165,7 @@ def option_conflicts(afr: AfrSettings, replicas: int) -> Iterator[tuple[str, str
             yield key, reason
 
 
-def obstacle_of(afr: AfrSettings, replicas: Sequence[Translator]) -> Obstacle | None:
+def obstacle_of(afr: AfrOptions, replicas: Sequence[Translator]) -> Obstacle | None:
     """Rule M1: return the first thing in the spec that keeps a mirror of these replicas from being strict."""
     if afr.pending_names:
         return Obstacle(Reason.GLUSTERD)
@@ -181,7 +178,7 @@ def obstacle_of(afr: AfrSettings, replicas: Sequence[Translator]) -> Obstacle | 
     return next((Obstacle(Reason.OPTION, key) for key, _ in option_conflicts(afr, len(replicas))), None)
 
 
-def may_be_flattened(site: AfrSettings) -> bool:
+def may_be_flattened(site: AfrOptions) -> bool:
     """Rule M8: return whether an inner mirror asks for nothing that a strict mirror of all leaves lacks."""
     is_built_in = type(site).__module__.startswith("volgraph.")  # a subclass may change any fop
     if not is_built_in or not site.children or site.pending_names or choice_of(site) is Choice.REFUSED:
@@ -192,7 +189,7 @@ def may_be_flattened(site: AfrSettings) -> bool:
 # --- what the bricks allow --------------------------------------------------------------------------------------------
 
 
-def obstacle_on(afr: AfrSettings, roots: Mapping[int, Xdata]) -> Obstacle | None:
+def obstacle_on(afr: AfrOptions, roots: Mapping[int, Xdata]) -> Obstacle | None:
     """Rules M4 and M9: return why the bricks overrule the spec, given the xattrs of the roots that have replied.
 
     One odd disk must not decide. A further root can withdraw the verdict, so wait for those that are about to reply.
@@ -230,7 +227,7 @@ def _is_foreign(replica: Translator) -> bool:
     return replica.state is State.UP and kind_of(replica) is BrickKind.OTHER
 
 
-def _belongs_to_site(afr: AfrSettings, root: Xdata, marker: ModeMarker | None) -> bool:
+def _belongs_to_site(afr: AfrOptions, root: Xdata, marker: ModeMarker | None) -> bool:
     """Return whether a site has run as a mirror on this leaf, and no conversion to one mirror has marked it since."""
     sites = {site.name for site in sites_of(afr)}
     if not sites:

@@ -32,8 +32,8 @@ from volgraph.translators.storage.changelog import AFR_PREFIX
 from volgraph.translators.storage.drift import MirrorClients
 
 from .fencing import Fencing
-from .options import AfrSettings
 from .replicas import Clocks, OutdatedReplicas, Replicas, SuspectReplicas
+from .settings import AfrSettings
 
 # --- read replica selection -------------------------------------------------------------------------------------------
 
@@ -176,7 +176,7 @@ class DecisionRecorder(Protocol):
     def close(self) -> None: ...
 
 
-@attrs.define(eq=False, repr=False, slots=False)  # see `AfrSettings`
+@attrs.define(eq=False, repr=False, slots=False)  # see `AfrOptions`
 class ReplicaSet(AfrSettings):
     """The shared state of `Afr`. `Assembly.start` creates the components."""
 
