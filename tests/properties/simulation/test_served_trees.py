@@ -6,6 +6,7 @@ import pytest
 
 from tests.support.cases import nightly, soak
 from tests.support.rules import blame_plan
+from volgraph import testing
 from volgraph.testing import (
     Fault,
     History,
@@ -64,7 +65,7 @@ def test_each_server_is_connected_to_the_nearest_server_above() -> None:
     above = {name: tree.server_above(name) for name in tree.servers()}
 
     assert above == {"a": "site", "b": "site", "c": "site", "site": None, "d": None}
-    assert eval(tree_code(tree)) == tree
+    assert eval(tree_code(tree), dict(vars(testing))) == tree
 
 
 def test_faults_are_drawn_for_inner_nodes_and_bricks() -> None:
