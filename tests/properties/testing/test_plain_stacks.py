@@ -149,3 +149,12 @@ def test_guarded_stack_gives_no_wrong_result_in_directed_scene(name, scene, play
 def test_mirror_that_opts_out_may_not_fail_like_a_guarded_one(play):
     with pytest.raises(CheckFailed, match="cannot be read from the remaining disks: EIO"):
         play(opted_out, "a b c", "in-turn")
+
+
+def test_mirror_keeps_its_place_in_a_new_pool_after_a_power_loss(monkeypatch):
+    monkeypatch.setattr(stage, "SETTLE_SECONDS", 15.0)
+    scene = "0.001 one replace x; 0.255 C power torn; 5 C back; 14 two replace x; 15 two replace x; 16 one get x"
+
+    played = check(*STRICT["pool-of-mirrors"], replay=on_sites(scene, "adg beh cfi")).story.played
+
+    assert all(each.acked for each in played.done[-4:])

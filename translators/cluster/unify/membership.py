@@ -566,6 +566,8 @@ async def _update_disk_list(members: Members, roots: Roots) -> tuple[list[Disk],
                 is_current = generations.of(found[name]) <= roots.numbers[name] <= generations.own
                 if not roots.is_rebuilt and not is_current:
                     await _catch_up(members, name, generations)
+                if found[name]:  # another client may have only just written it
+                    await synced(members.by_name[name])
                 disks.append(Disk(found[name] or await _assign_id(members, name), name))
     if disks != known:
         with best_effort(log):
@@ -691,6 +693,7 @@ async def _assign_id(members: Members, name: str) -> str:
     child = next(child for child in members.children if child.name == name)
     id = members.new_id()
     await child.setxattr(members.own_call(), ROOT_LOC, {members.keys.disk_id: bytes.fromhex(id)})
+    await synced(child)  # a listed disk that lost its id in a power cut would be quarantined
     return id
 
 
