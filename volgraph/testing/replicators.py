@@ -13,7 +13,7 @@ from volgraph.graph.admin import Healable, Replicating
 from volgraph.graph.healing import HealCode, HealReport
 from volgraph.graph.linking.placement import placement_of
 from volgraph.graph.translator import implementation_of
-from volgraph.translators.cluster.afr import Afr
+from volgraph.translators.cluster.afr import with_modes
 
 AFR_INVARIANTS = (
     "quorum-in-every-phase",
@@ -32,16 +32,16 @@ def is_afr(node: Translator) -> bool:
 
 def is_strict(node: Translator) -> bool:
     """Return whether the node is a strict mirror. Before it has been up, that is what its spec proposes."""
-    return isinstance(node, Afr) and node.is_strict
+    return any(mirror.is_strict for mirror in with_modes([node]).values())
 
 
 def is_guarded(node: Translator) -> bool:
-    return isinstance(node, Afr) and node.mode.is_guarded
+    return any(mirror.mode.is_guarded for mirror in with_modes([node]).values())
 
 
 def reads_strictly(nodes: Iterable[Translator]) -> bool:
     """Return whether every afr among the nodes has strict reads, as a strict or guarded one does."""
-    return all(node.mode.strict_reads for node in nodes if isinstance(node, Afr))
+    return all(mirror.mode.strict_reads for mirror in with_modes(nodes).values())
 
 
 def is_custom_replicator(node: Translator) -> bool:

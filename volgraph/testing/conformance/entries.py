@@ -27,7 +27,7 @@ from volgraph.graph import (
 )
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.xdata import IF_TARGET_KEY
-from volgraph.translators.cluster.afr import Afr
+from volgraph.translators.cluster.afr import with_modes
 from volgraph.vfs.put import why_no_conditions
 
 from .harness import OTHER, OWNER, Chapter, FopBench, NotApplicable, at, holds, same
@@ -520,8 +520,8 @@ async def readdir_reports_correct_or_unknown_file_type(bench: FopBench) -> None:
 
 
 def _require_listed_attributes(bench: FopBench) -> None:
-    for node in children_first(bench.top):
-        if isinstance(node, Afr) and node.mode.strict_reads and not node.is_strict:
+    for node in with_modes(children_first(bench.top)).values():
+        if node.mode.strict_reads and not node.is_strict:
             raise NotApplicable(f"{node.name} reads strictly under the blame rules, and so lists no attributes")
 
 

@@ -13,6 +13,7 @@ import attrs
 
 from volgraph.graph import Graph, Translator, children_first, link
 from volgraph.graph.admin import Remote, find_all, mirrors_in
+from volgraph.graph.features import ExplainsRules
 from volgraph.graph.linking.registry import BUILT_IN, Types, is_built_in
 from volgraph.graph.status import one_line
 from volgraph.opening import warn_of_options
@@ -116,7 +117,7 @@ def deploy(spec: Spec, types: Mapping[str, type[Translator]], allow: Collection[
 
 
 def _weaker_rules(node: Translator) -> Iterator[str]:
-    if isinstance(node, Afr) and (problem := node.weaker_rules()) is not None:
+    if isinstance(node, ExplainsRules) and (problem := node.weaker_rules()) is not None:
         yield one_line(problem.message, problem.remedies)
     else:
         for child in node.below:

@@ -14,7 +14,7 @@ from volgraph.graph import Translator, children_first, link
 from volgraph.graph.admin import mirrors_in
 from volgraph.graph.linking.render import options_set
 from volgraph.graph.options import options_of
-from volgraph.translators.cluster.afr import STRICT_REPLICAS_MIN, Afr
+from volgraph.translators.cluster.afr import STRICT_REPLICAS_MIN, Afr, with_modes
 from volgraph.volspec import SpecError
 
 from .deployment import Deployment, with_options
@@ -33,7 +33,11 @@ class Remedy(NamedTuple):
 
 
 def _for_mirrors(options: Callable[[Afr], Options]) -> Callable[[Translator], Options]:
-    return lambda node: options(node) if isinstance(node, Afr) and len(node.children) > 1 else {}
+    def of_node(node: Translator) -> Options:
+        mirror = with_modes([node]).get(node)
+        return options(mirror) if mirror is not None and len(mirror.children) > 1 else {}
+
+    return of_node
 
 
 @_for_mirrors
@@ -56,7 +60,7 @@ def _strict_reads(afr: Afr) -> Options:
 @_for_mirrors
 def _strict_writes(afr: Afr) -> Options:
     """Only for mirrors that opt out: no option makes another one strict."""
-    has_sites = any(isinstance(child, Afr) for child in afr.children)
+    has_sites = bool(with_modes(afr.children))
     has_enough_replicas = has_sites or len(afr.children) >= STRICT_REPLICAS_MIN
     return {"strict-writes": "on"} if afr.strict_writes is False and has_enough_replicas else {}
 

@@ -14,7 +14,7 @@ from volgraph.graph import Graph, ParentUp, ReplyFuture, Seams, Translator, chil
 from volgraph.graph.admin import Healable, SelfHealing, find_all, mirrors_in
 from volgraph.graph.healing import HealReport, HealRequest
 from volgraph.graph.runtime.tasks import Tasks, has_event_loop
-from volgraph.translators.cluster.afr import Afr, Obstacle, Reason
+from volgraph.translators.cluster.afr import Obstacle, Reason, with_modes
 from volgraph.translators.storage.memory import Memory, MemoryStore
 
 from .._common import made_by, validate_stack
@@ -215,9 +215,10 @@ def opt_out(top: Translator) -> list[str]:
     names, todo = list[str](), [top]
     while todo:
         node = todo.pop()
-        if isinstance(node, Afr) and (node.mode.may_fall_back or node.mode.is_guarded):
-            node.strict_writes = False
-            node._use_blame_rules(Obstacle(Reason.STORED))
+        mirror = with_modes([node]).get(node)
+        if mirror is not None and (mirror.mode.may_fall_back or mirror.mode.is_guarded):
+            mirror.strict_writes = False
+            mirror._use_blame_rules(Obstacle(Reason.STORED))
             names.append(node.name)
         todo += node.below
     return names
