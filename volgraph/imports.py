@@ -21,8 +21,7 @@ EVERYTHING = ("volgraph.", "traceback.")  # `traceback` formats the errors that 
 REPLICATION = ("volgraph.translators.cluster.",)
 UNNEEDED = ("testing",)
 """Names that stay lazy: no open volume needs the kit."""
-BOTH_PROTOCOLS = frozenset(("volgraph.translators.cluster.afr", "volgraph.translators.cluster.afr.afr"))
-"""`REPLICATION` omits these modules, which would load both. A mirror that is up has loaded the one that it follows."""
+AFR = "volgraph.translators.cluster.afr"
 
 _visited = {"volgraph.translators"}
 """The modules that are skipped from now on. Resolving `volgraph.translators` would load every translator."""
@@ -30,7 +29,7 @@ _visited = {"volgraph.translators"}
 
 def resolve_lazy_imports(prefixes: tuple[str, ...] = EVERYTHING) -> None:
     """Resolve the lazy imports of all modules in or below some packages, including the modules that this loads."""
-    omitted = BOTH_PROTOCOLS if prefixes == REPLICATION else frozenset[str]()
+    omitted = _omitted(prefixes)
     while due := sorted(name for name in sys.modules.copy().keys() - _visited - omitted if _is_in(name, prefixes)):
         _visited.update(due)
         for name in due:
@@ -49,6 +48,17 @@ def resolve_imports_at_risk() -> None:
         resolve_lazy_imports()
     else:
         resolve_lazy_imports(REPLICATION)
+
+
+def _omitted(prefixes: tuple[str, ...]) -> set[str]:
+    """Return the modules that would load a replication protocol which the process does not need.
+
+    A mirror that is up has loaded the one that it follows. One that is still down may yet fall back to the other.
+    """
+    if prefixes == REPLICATION:
+        return {AFR, f"{AFR}.afr"}
+    has_mirror = any(f"{AFR}.{package}.protocol" in sys.modules for package in ("strict", "default"))
+    return set() if has_mirror else {f"{AFR}.afr"}
 
 
 def _is_in(module: str, prefixes: tuple[str, ...]) -> bool:

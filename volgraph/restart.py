@@ -5,7 +5,6 @@ from typing import Any
 
 from volgraph.graph import Translator
 from volgraph.graph.graph import written_children, written_nodes
-from volgraph.translators.storage.memory import Memory
 
 
 def rebuilt(top: Translator, suffix: str = "", replaced: Mapping[Translator, Translator] | None = None) -> Translator:
@@ -36,6 +35,5 @@ def rebuilt(top: Translator, suffix: str = "", replaced: Mapping[Translator, Tra
         elif suffix and args[:1] == [node.name]:
             args[0] += suffix
         new[node] = again = type(node)(*args, **kwargs)
-        if isinstance(node, Memory) and isinstance(again, Memory):
-            again.store = node.store
+        again._take_storage_of(node)
     return new[top]

@@ -2,13 +2,13 @@
 
 import pytest
 
-from tests.support.mirror_kinds import DEFAULT
+from tests.support.mirror_kinds import PAIR
 
 
 @pytest.fixture
 def mirror_kind():
     """The marks in `tests/support/mirror_kinds.py` override this."""
-    return DEFAULT
+    return PAIR
 
 
 @pytest.fixture

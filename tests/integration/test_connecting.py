@@ -17,7 +17,7 @@ import anyio
 import pytest
 
 import volgraph
-from tests.support.mirror_kinds import DEFAULT, RECOMMENDED
+from tests.support.mirror_kinds import PAIR, RECOMMENDED
 from tests.support.waiting import HANG_SECONDS
 from volgraph import SpecError
 from volgraph.connecting import _graph_holders
@@ -35,7 +35,7 @@ def threads() -> list[str]:
 @pytest.mark.both_loops
 async def test_use_from_another_event_loop_raises_edeadlk(tmp_path: Path) -> None:
     """Otherwise the call would wait forever for a reply that wakes a task of the first loop."""
-    vol = await volgraph.connect(DEFAULT.on_disks(tmp_path))
+    vol = await volgraph.connect(PAIR.on_disks(tmp_path))
     await vol.write_bytes("/f", b"text")
     file = await vol.open("/f")
     for call in (lambda: vol.write_bytes("/f", b"more"), lambda: vol.read_bytes("/f"), file.read):
@@ -107,7 +107,7 @@ async def test_notebook_cell_with_connect_can_be_rerun(tmp_path: Path, anyio_bac
 
 
 async def test_shared_disks_are_closed_with_the_last_volume(tmp_path: Path, anyio_backend: str) -> None:
-    top = DEFAULT.on_disks(tmp_path)
+    top = PAIR.on_disks(tmp_path)
     one, two = await volgraph.connect(top), await volgraph.connect(top)
     file = await two.open("/f", "w")
     await one.aclose()
@@ -122,13 +122,13 @@ async def test_shared_disks_are_closed_with_the_last_volume(tmp_path: Path, anyi
 
 
 async def test_open_file_keeps_its_graph_alive(tmp_path: Path, anyio_backend: str) -> None:
-    file = await (await volgraph.connect(DEFAULT.on_disks(tmp_path))).open("/f", "w")
-    other = await volgraph.connect(DEFAULT.on_disks(tmp_path))
+    file = await (await volgraph.connect(PAIR.on_disks(tmp_path))).open("/f", "w")
+    other = await volgraph.connect(PAIR.on_disks(tmp_path))
     await other.aclose()
     await file.write(b"text")
     await file.close()
     del file
-    await (await volgraph.connect(DEFAULT.on_disks(tmp_path))).aclose()
+    await (await volgraph.connect(PAIR.on_disks(tmp_path))).aclose()
 
     assert not _graph_holders
 
@@ -201,13 +201,13 @@ def test_event_loop_exit_closes_open_volumes(tmp_path: Path, backend: str) -> No
 
 def test_connect_sync_works_inside_running_event_loop(tmp_path: Path) -> None:
     async def cell() -> bytes:
-        vol = volgraph.connect_sync(DEFAULT.on_disks(tmp_path))
+        vol = volgraph.connect_sync(PAIR.on_disks(tmp_path))
         vol.write_bytes("/f", b"text")
-        with volgraph.open_sync(DEFAULT.on_disks(tmp_path)) as same:
+        with volgraph.open_sync(PAIR.on_disks(tmp_path)) as same:
             return same.read_bytes("/f")
 
     assert asyncio.run(cell()) == asyncio.run(cell()) == b"text"
-    volgraph.connect_sync(DEFAULT.on_disks(tmp_path)).close()
+    volgraph.connect_sync(PAIR.on_disks(tmp_path)).close()
     assert not _graph_holders
     assert not threads()
 
@@ -242,8 +242,8 @@ def test_spec_path_expands_tilde(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 
 def test_different_spec_for_open_disks_reports_the_difference(tmp_path: Path) -> None:
     """As when a cell of a notebook is run again after the spec was edited."""
-    vol = volgraph.connect_sync(DEFAULT.on_disks(tmp_path))
-    edited = DEFAULT.on_disks(tmp_path)
+    vol = volgraph.connect_sync(PAIR.on_disks(tmp_path))
+    edited = PAIR.on_disks(tmp_path)
     edited.read_subvolume = "b"
     for other, difference in (
         (edited, "mirror has option read-subvolume unset in that spec, but b in this one"),

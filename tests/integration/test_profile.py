@@ -13,7 +13,7 @@ import pytest
 
 import volgraph
 from tests.support.cluster.served_tree import empty_tree, put, record_fops
-from tests.support.mirror_kinds import DEFAULT, on_both_kinds
+from tests.support.mirror_kinds import PAIR, on_both_kinds
 from tests.support.paths import ROOT
 from tests.support.rules import blame_mirror
 from volgraph import testing
@@ -71,7 +71,7 @@ def delayed(name, seconds, fops=()):
     return DelayGen(name, [Memory("disk")], delay_percentage=100, delay_duration=int(seconds * 1e6), enable=fops)
 
 
-async def open_mirror(tree, bricks, kind=DEFAULT, **options):
+async def open_mirror(tree, bricks, kind=PAIR, **options):
     await tree.open(
         kind.of([await tree.serve(brick) for brick in bricks], strict_writes=kind.is_recommended, **options)
     )

@@ -28,7 +28,7 @@ class MirrorKind:
     def init_flags(self):
         return ["--recommended"] if self.is_recommended else []
 
-    def options(self, *, over_servers=False):
+    def options(self):
         """Return the options of the afr, as a spec writes them."""
         return dict(STRICT) if self.is_recommended else {}
 
@@ -57,7 +57,7 @@ class MirrorKind:
         return bricks + volume("mirror", "cluster/afr", self.options(), *self.replicas)
 
 
-PAIR = DEFAULT = MirrorKind(is_recommended=False, replicas="ab")
+PAIR = MirrorKind(is_recommended=False, replicas="ab")
 RECOMMENDED = MirrorKind(is_recommended=True, replicas="abc")
 
 on_recommended = pytest.mark.parametrize("mirror_kind", [RECOMMENDED], ids=str)

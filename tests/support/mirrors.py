@@ -37,6 +37,6 @@ def recommended_memory_mirror(replicas="abc", name="mirror", **options):
     return Afr.recommended(name, [Memory(each) for each in replicas], **options)
 
 
-def recommended_lines(*, over_servers=False):
+def recommended_lines():
     """Return the options of the recommended mirror, in the form that `mirror_volfile` takes."""
     return [f"{key} {value}" for key, value in STRICT.items()]

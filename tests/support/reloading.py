@@ -12,7 +12,7 @@ from pathlib import Path
 
 from tests.support.docs import FENCE
 from tests.support.forked.process import start_python
-from tests.support.mirror_kinds import DEFAULT, MirrorKind
+from tests.support.mirror_kinds import PAIR, MirrorKind
 from tests.support.paths import ROOT
 from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph.command import main
@@ -108,7 +108,7 @@ def service(*argv, cwd, before=(), **options):
     assert "Traceback" not in log.read_text()
 
 
-def write_photos_spec(workdir: Path, kind: MirrorKind = DEFAULT) -> Path:
+def write_photos_spec(workdir: Path, kind: MirrorKind = PAIR) -> Path:
     brick = "volume {0}\n  type storage/posix\n  option directory /mnt/{0}/photos\nend-volume\n"
     options = "".join(f"  option {key} {value}\n" for key, value in kind.options().items())
     mirror = f"volume mirror\n  type cluster/afr\n{options}  subvolumes {' '.join(kind.replicas)}\nend-volume\n"

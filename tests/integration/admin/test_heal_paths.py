@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 import volgraph
-from tests.support.mirror_kinds import DEFAULT, on_both_kinds
+from tests.support.mirror_kinds import PAIR, on_both_kinds
 from tests.support.mirrors import disk_mirror, recommended_disk_mirror
 from volgraph.graph import walk
 from volgraph.graph.healing import HealItem, HealReport
@@ -36,7 +36,7 @@ def listed(monkeypatch):
 
 
 @asynccontextmanager
-async def after_missed_write(tmp_path, name, kind=DEFAULT):
+async def after_missed_write(tmp_path, name, kind=PAIR):
     mirror = recommended_disk_mirror if kind.is_recommended else disk_mirror
     bricks = [tmp_path / each for each in "abc"]
     for each in bricks:

@@ -18,7 +18,7 @@ import pytest
 import volgraph
 from tests.support.cases import soak_except
 from tests.support.follow import NEVER
-from tests.support.mirror_kinds import DEFAULT, RECOMMENDED
+from tests.support.mirror_kinds import PAIR, RECOMMENDED
 from tests.support.rules import blame_mirror
 from tests.support.waiting import until
 from volgraph.graph import FOPS
@@ -71,7 +71,7 @@ async def filled(top, fill):
 
 
 @asynccontextmanager
-async def stale_mirror(change, before=None, kind=DEFAULT):
+async def stale_mirror(change, before=None, kind=PAIR):
     top = kind.in_memory(self_heal_daemon=False)
     async with volgraph.open(top) as vol:
         if before:

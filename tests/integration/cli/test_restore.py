@@ -12,7 +12,7 @@ import pytest
 import volgraph
 from tests.support.commands import VOLGRAPH
 from tests.support.gluster.volfiles import volume as node
-from tests.support.mirror_kinds import DEFAULT, on_recommended
+from tests.support.mirror_kinds import PAIR, on_recommended
 from tests.support.mirrors import mirror_volfile
 from tests.support.waiting import wait_until
 from volgraph.cli.common import moment
@@ -125,7 +125,7 @@ def test_unmounted_target_is_filled_only_after_accept(workdir, run):
 
 
 def test_keeper_resumes_after_target_outage_and_serves_restores(workdir, run):
-    write_spec(workdir, DEFAULT, delay="0")
+    write_spec(workdir, PAIR, delay="0")
     (workdir / "far").rename(workdir / "unplugged")
     log = workdir / "log"
     with log.open("w") as file, subprocess.Popen([*VOLGRAPH, "keep", "v.vol"], stdout=file, stderr=file) as keeper:

@@ -17,7 +17,7 @@ from tests.support.cases import nightly
 from tests.support.commands import VOLGRAPH, command, shell_environment
 from tests.support.docs import code_blocks
 from tests.support.gluster.volfiles import volume
-from tests.support.mirror_kinds import DEFAULT, RECOMMENDED, on_both_kinds, on_recommended
+from tests.support.mirror_kinds import PAIR, RECOMMENDED, on_both_kinds, on_recommended
 from tests.support.rules import BLAME, STRICT
 from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph.cli import heal_wait
@@ -170,8 +170,8 @@ def writing(vol, pause):
 @pytest.mark.parametrize(
     ("mirror_kind", "healer", "number", "pause"),
     [
-        nightly(DEFAULT, "off", signal.SIGTERM, 0),
-        (DEFAULT, "on", signal.SIGKILL, 0.1),
+        nightly(PAIR, "off", signal.SIGTERM, 0),
+        (PAIR, "on", signal.SIGKILL, 0.1),
         nightly(RECOMMENDED, "on", signal.SIGKILL, 0.1),
     ],
     ids=["blame-stopped", "blame-killed", "recommended-killed"],

@@ -13,7 +13,7 @@ from fsspec import Callback
 
 import volgraph
 from tests.support.commands import interrupted_command
-from tests.support.mirror_kinds import DEFAULT, RECOMMENDED, MirrorKind, on_both_kinds
+from tests.support.mirror_kinds import PAIR, RECOMMENDED, MirrorKind, on_both_kinds
 from volgraph import Translator, Volume
 from volgraph.command import main
 from volgraph.fsspec.filesystem import VolumeFileSystem
@@ -81,7 +81,7 @@ async def test_copy_in_spares_existing_file_if_new_cannot_fit(
     old, new = b"o" * 2 * MEBI, b"n" * size * MEBI
     (tmp_path / "new").write_bytes(new)
     replicas = [Memory(f"m{number}", size_limit=disk * MEBI) for number, disk in enumerate(disks)]
-    kind = RECOMMENDED if len(disks) == 3 else DEFAULT
+    kind = RECOMMENDED if len(disks) == 3 else PAIR
     async with volgraph.open(kind.of(replicas, self_heal_daemon=False)) as volume:
         await volume.write_bytes("/f", old)
         if fits:
@@ -324,7 +324,7 @@ async def test_lost_open_reply_warns_that_file_may_be_empty(anyio_backend: str, 
 
 @pytest.mark.parametrize(
     ("exception", "mirror_kind"),
-    [(SystemExit(3), DEFAULT), (KeyboardInterrupt(), RECOMMENDED)],
+    [(SystemExit(3), PAIR), (KeyboardInterrupt(), RECOMMENDED)],
     ids=["exit-default", "interrupt-recommended"],
 )
 @pytest.mark.parametrize("callback", ["progress", "choose", "heal"])

@@ -14,7 +14,7 @@ import pytest
 
 from benchmarks.tiers import LimitedUplinks
 from tests.support.cases import soak_except
-from tests.support.mirror_kinds import DEFAULT, RECOMMENDED, on_both_kinds
+from tests.support.mirror_kinds import PAIR, RECOMMENDED, on_both_kinds
 from tests.support.protocol.distant_mirror import MIB, ROUND_TRIP, elapsed, served, served_mirror, simulate, source_tree
 from tests.support.protocol.trees import new_site
 from tests.support.stack_matrix import KINDS, Stack
@@ -193,7 +193,7 @@ def test_cancelled_copy_removes_its_file_at_5_mbit_per_replica(large, after, mir
 
 @pytest.mark.parametrize(
     ("mirror_kind", "round_trips"),
-    [*product([DEFAULT], range(4, 14)), *product([RECOMMENDED], range(7, 16, 2))],
+    [*product([PAIR], range(4, 14)), *product([RECOMMENDED], range(7, 16, 2))],
     ids=str,
 )
 def test_cancelled_copy_finishes_its_directories(tmp_path, round_trips, mirror_kind):

@@ -7,7 +7,7 @@ from itertools import product
 import anyio
 import pytest
 
-from tests.support.mirror_kinds import DEFAULT, RECOMMENDED
+from tests.support.mirror_kinds import PAIR, RECOMMENDED
 from tests.support.protocol.distant_mirror import ROUND_TRIP, served, simulate
 from volgraph.translators import Memory
 
@@ -16,7 +16,7 @@ MTIME_NS = 10**15
 
 
 @pytest.mark.parametrize(
-    ("mirror_kind", "round_trips"), [*product([DEFAULT], range(6, 16)), *product([RECOMMENDED], [6, 12, 18])], ids=str
+    ("mirror_kind", "round_trips"), [*product([PAIR], range(6, 16)), *product([RECOMMENDED], [6, 12, 18])], ids=str
 )
 def test_heal_keeps_attributes_copied_during_server_loss(tmp_path, round_trips, mirror_kind):
     (tmp_path / "f").write_bytes(DATA)

@@ -15,7 +15,7 @@ import pytest
 import volgraph
 from tests.support.cases import nightly
 from tests.support.daemon.kept_mirror import PLAN, MirrorClient, ServedMirror, served_mirror
-from tests.support.mirror_kinds import DEFAULT, RECOMMENDED, MirrorKind, on_both_kinds, on_recommended
+from tests.support.mirror_kinds import PAIR, RECOMMENDED, MirrorKind, on_both_kinds, on_recommended
 from tests.support.mirrors import disk_mirror
 from tests.support.rules import blame_mirror
 from tests.support.status import health_of
@@ -153,7 +153,7 @@ def test_keeper_heals_promptly_despite_slow_index_reads(
     assert run(main, seed=1).value == [True] * 4
 
 
-@pytest.mark.parametrize("mirror_kind", [DEFAULT, nightly(RECOMMENDED)], ids=str)
+@pytest.mark.parametrize("mirror_kind", [PAIR, nightly(RECOMMENDED)], ids=str)
 def test_full_disk_is_reported_once_and_healed_after_freeing_space(
     messages_of: MessagesOf, mirror_kind: MirrorKind
 ) -> None:

@@ -12,7 +12,7 @@ import attrs
 import pytest
 
 from tests.support.daemon.kept_mirror import PLAN, ServedMirror, mirror_client, served_mirror
-from tests.support.mirror_kinds import DEFAULT, RECOMMENDED, MirrorKind
+from tests.support.mirror_kinds import PAIR, RECOMMENDED, MirrorKind
 from volgraph.daemon import schedule
 from volgraph.daemon.events import event_fields
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc, fail
@@ -30,7 +30,7 @@ PLANNED = attrs.evolve(PLAN, verify_every=EVERY)
 
 
 def event_kinds(
-    caplog: pytest.LogCaptureFixture, act: Callable[[ServedMirror], Awaitable[None]], kind: MirrorKind = DEFAULT
+    caplog: pytest.LogCaptureFixture, act: Callable[[ServedMirror], Awaitable[None]], kind: MirrorKind = PAIR
 ) -> list[str]:
     """Run a scenario on a mirror with equal files, and return the sorted kinds of its events."""
 
@@ -117,7 +117,7 @@ def slow_scrubs(monkeypatch: pytest.MonkeyPatch) -> list[Afr]:
     return begun
 
 
-@pytest.mark.parametrize("kind", [DEFAULT, RECOMMENDED], ids=str)
+@pytest.mark.parametrize("kind", [PAIR, RECOMMENDED], ids=str)
 def test_keepers_share_one_scrub_per_period(
     caplog: pytest.LogCaptureFixture, slow_scrubs: list[Afr], kind: MirrorKind
 ) -> None:

@@ -19,7 +19,7 @@ from anyio.to_thread import run_sync
 from tests.support.cluster.bench import FaultyLink, ReplyGate
 from tests.support.daemon.browser import CHROMIUM, browser
 from tests.support.daemon.kept_mirror import PLAN
-from tests.support.mirror_kinds import DEFAULT, RECOMMENDED, MirrorKind
+from tests.support.mirror_kinds import PAIR, RECOMMENDED, MirrorKind
 from tests.support.waiting import HANG_SECONDS
 from volgraph import Graph, Volume
 from volgraph.daemon.daemon import kept
@@ -60,7 +60,7 @@ class StatusPage:
 
 
 @asynccontextmanager
-async def status_page(kind: MirrorKind = DEFAULT, **options: Any) -> AsyncIterator[StatusPage]:
+async def status_page(kind: MirrorKind = PAIR, **options: Any) -> AsyncIterator[StatusPage]:
     links = [FaultyLink(name, (Memory(f"{name}-disk"),)) for name in kind.replicas]
     async with Graph(kind.of(links, "photos", **options)) as graph, kept(graph, HTTP_PLAN) as url:
         await graph.heard_from_all(HANG_SECONDS)

@@ -5,7 +5,7 @@ from contextlib import closing
 import pyarrow.fs as arrow
 import pytest
 
-from tests.support.mirror_kinds import DEFAULT, RECOMMENDED
+from tests.support.mirror_kinds import PAIR, RECOMMENDED
 from volgraph.fsspec.filesystem import VolumeFileSystem
 
 
@@ -31,7 +31,7 @@ def move_table_while_listed(fs, monkeypatch, moment, is_replaced):
 
 
 @pytest.mark.parametrize("is_replaced", [True, False], ids=["replaced", "removed"])
-@pytest.mark.parametrize(("moment", "mirror_kind"), [("/t", DEFAULT), ("/t/c=1", RECOMMENDED)], ids=str)
+@pytest.mark.parametrize(("moment", "mirror_kind"), [("/t", PAIR), ("/t/c=1", RECOMMENDED)], ids=str)
 def test_pyarrow_never_lists_part_of_concurrently_moved_table(fs, monkeypatch, moment, is_replaced):
     def files():
         found = arrow.PyFileSystem(arrow.FSSpecHandler(fs)).get_file_info(arrow.FileSelector("/t", recursive=True))

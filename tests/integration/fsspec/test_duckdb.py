@@ -14,7 +14,7 @@ from tests.support.partitions.cluster import mirror_spec
 
 def test_query_beside_put_of_another_client_counts_each_row_once(cluster, tmp_path):
     spec = tmp_path / "data.vol"
-    spec.write_text(mirror_spec(cluster.ports, *recommended_lines(over_servers=True)))
+    spec.write_text(mirror_spec(cluster.ports, *recommended_lines()))
     fs = fsspec.filesystem("volgraph", spec=str(spec))
     with volgraph.open_sync(spec) as vol, closing(fs), duckdb.connect() as db:
         db.register_filesystem(fs)

@@ -39,7 +39,7 @@ from fsspec.tests.abstract import (
 from upath import UPath
 
 import volgraph
-from tests.support.mirror_kinds import DEFAULT, MirrorKind, on_recommended
+from tests.support.mirror_kinds import PAIR, MirrorKind, on_recommended
 from tests.support.scenarios.serving import ServerProcess
 from tests.support.waiting import until, wait_until
 from volgraph.fsspec.files import PendingWrite
@@ -47,7 +47,7 @@ from volgraph.fsspec.filesystem import Info, VolumeFileSystem, _volumes
 from volgraph.translators import DelayGen
 
 BRICK = "volume brick\n  type storage/memory\nend-volume\n"
-MEMORY = DEFAULT.memory_volfile()
+MEMORY = PAIR.memory_volfile()
 
 
 @pytest.fixture
@@ -151,7 +151,7 @@ def two_directories(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator
     for directory in directories:
         (directory / "a").mkdir(parents=True)
         (directory / "b").mkdir()
-        (directory / "mirror.vol").write_text(DEFAULT.disk_volfile())
+        (directory / "mirror.vol").write_text(PAIR.disk_volfile())
     monkeypatch.chdir(directories[0])
     yield directories
     for volume in _volumes.get().values():

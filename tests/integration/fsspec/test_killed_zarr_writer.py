@@ -60,7 +60,7 @@ def spec(request, tmp_path):
             volgraph.to_spec(RECOMMENDED.on_disks(tmp_path)).save(path)
         else:
             cluster = stack.enter_context(Cluster(tmp_path))
-            path.write_text(mirror_spec(cluster.ports, *recommended_lines(over_servers=True)))
+            path.write_text(mirror_spec(cluster.ports, *recommended_lines()))
         yield path
 
 

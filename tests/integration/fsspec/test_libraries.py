@@ -48,7 +48,7 @@ class Mirror:
                 port = stack.enter_context(server).graph.top.port
             text += volume(name, "protocol/client", {"remote-host": f"127.0.0.1:{port}", "remote-subvolume": "brick"})
         spec = directory / "mirror.vol"
-        spec.write_text(text + volume("mirror", "cluster/afr", kind.options(over_servers=True), *kind.replicas))
+        spec.write_text(text + volume("mirror", "cluster/afr", kind.options(), *kind.replicas))
         self.url = f"volgraph://{spec}:"
 
     def kill_replica(self) -> None:

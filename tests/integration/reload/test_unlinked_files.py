@@ -8,7 +8,7 @@ import pytest
 
 import volgraph
 from tests.support.gluster.volfiles import volume
-from tests.support.mirror_kinds import DEFAULT, RECOMMENDED
+from tests.support.mirror_kinds import PAIR, RECOMMENDED
 from tests.support.partitions.cluster import Cluster, clients_spec
 from tests.support.rules import BLAME, STRICT
 from volgraph import _unlinked, reloading
@@ -26,10 +26,10 @@ def mirror(kind, name="top"):
 
 STACKS = {
     "recommended": mirror(RECOMMENDED),
-    "blame": mirror(DEFAULT),
+    "blame": mirror(PAIR),
     "pool": volume("top", "cluster/unify", {"namespace": "a"}, "b", "c"),
     "cipher": mirror(RECOMMENDED, "mirror") + volume("top", "features/cipher", {"key-file": "KEY"}, "mirror"),
-    "write-behind": mirror(DEFAULT, "mirror") + volume("top", "performance/write-behind", {"active": "on"}, "mirror"),
+    "write-behind": mirror(PAIR, "mirror") + volume("top", "performance/write-behind", {"active": "on"}, "mirror"),
 }
 
 
@@ -92,7 +92,7 @@ def test_scratch_file_keeps_its_contents_and_attributes(tmp_path, stack):
     assert not list(tmp_path.glob("*/.glusterfs/unlink/*"))
 
 
-@pytest.mark.parametrize("kind", [RECOMMENDED, DEFAULT], ids=str)
+@pytest.mark.parametrize("kind", [RECOMMENDED, PAIR], ids=str)
 def test_reader_keeps_the_version_that_another_client_has_replaced(cluster, kind, caplog):
     spec = clients_spec(cluster.ports, 42) + mirror(kind)
     with volgraph.open_sync(spec, reloadable=True) as vol, volgraph.open_sync(spec) as other:
@@ -106,7 +106,7 @@ def test_reader_keeps_the_version_that_another_client_has_replaced(cluster, kind
     assert "no longer share its changes" in caplog.text
 
 
-@pytest.mark.parametrize("kind", [RECOMMENDED, DEFAULT], ids=str)
+@pytest.mark.parametrize("kind", [RECOMMENDED, PAIR], ids=str)
 def test_file_that_is_removed_during_the_reload_does_not_refuse_it(cluster, kind, monkeypatch):
     spec, start = clients_spec(cluster.ports, 42) + mirror(kind), reloading.Generation.start
 

@@ -21,7 +21,7 @@ import pytest
 from tests.support.cases import nightly
 from tests.support.commands import command
 from tests.support.forked.process import forked_command, start_python
-from tests.support.mirror_kinds import DEFAULT, RECOMMENDED, MirrorKind
+from tests.support.mirror_kinds import PAIR, RECOMMENDED, MirrorKind
 from tests.support.paths import ROOT
 from tests.support.scenarios.brick_contents import contents, differences, pending_heals
 from tests.support.scenarios.storm_writer import COUNT, LOG, Acknowledged
@@ -122,7 +122,7 @@ def assert_nothing_lost(directory: Path, kind: MirrorKind, spec: str, acknowledg
         assert (a / path[1:]).read_text() == text, path
 
 
-@pytest.mark.parametrize("mirror_kind", [RECOMMENDED, nightly(DEFAULT)], ids=str)
+@pytest.mark.parametrize("mirror_kind", [RECOMMENDED, nightly(PAIR)], ids=str)
 def test_killing_owners_loses_no_acknowledged_write(tmp_path: Path, mirror_kind: MirrorKind) -> None:
     acknowledged, spec = kill_owners(tmp_path, mirror_kind, kills=4, seed=1)
     assert_nothing_lost(tmp_path, mirror_kind, spec, acknowledged)

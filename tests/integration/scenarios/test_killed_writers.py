@@ -14,7 +14,7 @@ import pytest
 import volgraph
 from tests.support.cases import nightly
 from tests.support.forked.process import start_python
-from tests.support.mirror_kinds import DEFAULT, RECOMMENDED, MirrorKind
+from tests.support.mirror_kinds import PAIR, RECOMMENDED, MirrorKind
 from tests.support.paths import ROOT
 from tests.support.scenarios.brick_contents import contents, differences, without_links
 from tests.support.scenarios.killed_writer import BLOCK, block, mirror_at_ports
@@ -115,7 +115,7 @@ async def kill_writers(directory: Path, kind: MirrorKind, rounds: int, seed: int
     return acked
 
 
-@pytest.mark.parametrize("mirror_kind", [RECOMMENDED, nightly(DEFAULT)], ids=str)
+@pytest.mark.parametrize("mirror_kind", [RECOMMENDED, nightly(PAIR)], ids=str)
 async def test_killed_writer_loses_no_acknowledged_write_and_replicas_converge(
     tmp_path: Path, mirror_kind: MirrorKind
 ) -> None:
@@ -127,5 +127,5 @@ async def test_killed_writer_loses_no_acknowledged_write_and_replicas_converge(
 async def test_many_killed_writers_lose_no_acknowledged_write(
     tmp_path: Path, seed: int, record_property: Callable[[str, object], None]
 ) -> None:
-    acked = await kill_writers(tmp_path, DEFAULT, rounds=100, seed=seed)
+    acked = await kill_writers(tmp_path, PAIR, rounds=100, seed=seed)
     record_property("killed writers", f"seed {seed}: 100 writers killed, {acked} changes acked, none lost")

@@ -28,7 +28,7 @@ import fsspec
 import pytest
 
 import volgraph
-from tests.support.mirror_kinds import DEFAULT, RECOMMENDED, MirrorKind, on_both_kinds, on_recommended
+from tests.support.mirror_kinds import PAIR, RECOMMENDED, MirrorKind, on_both_kinds, on_recommended
 from tests.support.waiting import HANG_SECONDS
 from volgraph import VolumeSync
 from volgraph.sync.file import BUFFER_BYTES, LINE_BYTES
@@ -89,7 +89,7 @@ def test_io_wrappers_accept_volume_files(vol: VolumeSync) -> None:
 
 
 @pytest.mark.parametrize("mode", ["rb", "r+b", "wb", "w+b", "xb", "x+b", "ab", "a+b"])
-@pytest.mark.parametrize(("buffering", "mirror_kind"), [(0, RECOMMENDED), (-1, DEFAULT)], ids=str)
+@pytest.mark.parametrize(("buffering", "mirror_kind"), [(0, RECOMMENDED), (-1, PAIR)], ids=str)
 def test_file_behaves_like_builtin_file_in_every_mode(
     vol: VolumeSync, tmp_path: Path, mode: str, buffering: int
 ) -> None:
@@ -151,7 +151,7 @@ def test_seek_to_current_position_does_not_flush(vol: VolumeSync, mode: str, whe
 
 @pytest.mark.parametrize(("mode", "in_transaction"), [("wb", False), ("w+b", False), ("wb", True)])
 def test_seek_to_current_position_does_not_flush_fsspec_file(mode: str, in_transaction: bool) -> None:
-    fs = fsspec.filesystem("volgraph", spec=DEFAULT.memory_volfile())
+    fs = fsspec.filesystem("volgraph", spec=PAIR.memory_volfile())
     with closing(fs), fs.transaction if in_transaction else nullcontext():
         assert count_writes_after_seeks(fs.volume, fs.open("/f", mode)) == 4
 
@@ -458,9 +458,7 @@ def test_large_read_needs_no_second_copy(vol: VolumeSync, read) -> None:
 
 @pytest.mark.parametrize("read", LARGE_READS.values(), ids=LARGE_READS)
 def test_failed_large_read_keeps_the_position(vol: VolumeSync, read) -> None:
-    vol.graph.top.readv = mock.Mock(
-        wraps=vol.graph.top.readv, side_effect=[mock.DEFAULT, OSError(errno.EIO, "bad block")]
-    )
+    vol.graph.top.readv = mock.Mock(wraps=vol.graph.top.readv, side_effect=[mock.PAIR, OSError(errno.EIO, "bad block")])
     with vol.open("/f", "w+") as file:
         file.truncate(LARGE)
         file.seek(5)
@@ -496,7 +494,7 @@ def test_size_is_current_and_includes_buffered_data(vol: VolumeSync, mode, kind,
 
 def test_close_waits_for_all_chunks_of_another_threads_write(vol: VolumeSync) -> None:
     begun = threading.Event()
-    vol.graph.top.writev = mock.Mock(wraps=vol.graph.top.writev, side_effect=lambda *_: begun.set() or mock.DEFAULT)
+    vol.graph.top.writev = mock.Mock(wraps=vol.graph.top.writev, side_effect=lambda *_: begun.set() or mock.PAIR)
     with ThreadPoolExecutor() as threads, vol.open("/f", "w") as file:
         written = threads.submit(file.write, bytearray(8 << 20))
         assert begun.wait(HANG_SECONDS)

@@ -37,7 +37,7 @@ def servers(tmp_path, monkeypatch):
             name: stack.enter_context(ServerProcess(tmp_path, name, brick_spec(tmp_path / name))) for name in "abc"
         }
         ports = {name: server.port for name, server in servers.items()}
-        (tmp_path / SPEC).write_text(mirror_spec(ports, *recommended_lines(over_servers=True), "self-heal-daemon off"))
+        (tmp_path / SPEC).write_text(mirror_spec(ports, *recommended_lines(), "self-heal-daemon off"))
         with volgraph.open_sync(SPEC) as vol:
             vol.mkdir("/d")
             vol.write_bytes("/d/f", b"old")

@@ -6,7 +6,7 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontext
 import attrs
 
 from tests.support.cluster.bench import FaultyLink
-from tests.support.mirror_kinds import DEFAULT, MirrorKind
+from tests.support.mirror_kinds import PAIR, MirrorKind
 from volgraph import Graph, Volume
 from volgraph.daemon.daemon import Plan, kept
 from volgraph.testing import SimNetwork, simulated
@@ -66,7 +66,7 @@ async def mirror_client(
 
 
 @asynccontextmanager
-async def served_mirror(kind: MirrorKind = DEFAULT) -> AsyncIterator[ServedMirror]:
+async def served_mirror(kind: MirrorKind = PAIR) -> AsyncIterator[ServedMirror]:
     """Start the bricks and the application's client."""
     network, bricks = SimNetwork(seed=1), [Memory(name) for name in kind.replicas]
     server = Server("server", bricks, listen_port=PORT, auth=dict.fromkeys(kind.replicas, "*"))

@@ -13,11 +13,11 @@ import attrs
 
 from volgraph.graph import Graph, Translator, children_first, link
 from volgraph.graph.admin import Remote, find_all, mirrors_in
-from volgraph.graph.features import ExplainsRules
 from volgraph.graph.linking.registry import BUILT_IN, Types, is_built_in
 from volgraph.graph.status import one_line
+from volgraph.graph.status.problems import ExplainsRules
 from volgraph.opening import warn_of_options
-from volgraph.translators.cluster.afr import Afr
+from volgraph.translators.cluster.afr import with_modes
 from volgraph.volspec import Option, Problem, Spec, SpecError, Volume, Word
 
 from ..simulation.cluster import PORT
@@ -263,7 +263,7 @@ def _limits(graph: Graph, local: Collection[str], units: Iterable[Unit]) -> Iter
     remotes = find_all(graph.nodes, Remote)
     if remotes:
         yield "what is behind a server, such as a mirror: each ran as one volgraph brick with default options"
-    if names := [node.name for node in graph.find(Afr) if node.mode.may_fall_back]:
+    if names := [node.name for node in with_modes(graph.nodes).values() if node.mode.may_fall_back]:
         yield (
             f"stored or foreign bricks: {', '.join(names)} ran the strict protocol, as on new ones;"
             " `volgraph status` reports weaker rules"

@@ -113,6 +113,10 @@ class StoreClient:
     graphs: Sequence[Graph]
     store: Store
 
+    @property
+    def nodes(self) -> list[Translator]:
+        return [node for graph in self.graphs for node in graph.nodes]
+
     async def connected(self) -> Store:
         """Wait until all reachable disks are connected, and return the store."""
         for graph in self.graphs:
@@ -185,7 +189,7 @@ class Stage(Cluster):
             store = await opened.connected()
             for key in sorted({each.key for each in done}):
                 done.append(await self._final_read(store, key))
-            nodes = [node for graph in opened.graphs for node in graph.nodes]  # the bricks have decided the modes
+            nodes = opened.nodes  # the bricks have decided the modes
         disks = {name: await self._summarize_disk(name, [*self._values.names.values()]) for name in self.hosts}
         faults = [*(line for line in events if not line.trigger), *self._triggers.struck]
         faults.sort(key=lambda line: line.seconds)

@@ -9,12 +9,12 @@ import attrs
 
 from volgraph.graph import Translator, children_first
 from volgraph.graph.admin import Remote, find
-from volgraph.graph.features import ExplainsRules
 from volgraph.graph.graph import sites_of, written_children
 from volgraph.graph.healing import RULE_FORMS
 from volgraph.graph.linking.registry import USE_GLUSTERFS
 from volgraph.graph.options import options_of
 from volgraph.graph.status import Problem, one_line
+from volgraph.graph.status.problems import ExplainsRules
 from volgraph.translators.common.cluster import pattern_warning
 from volgraph.translators.common.incarnation import IncarnationSource
 from volgraph.translators.storage.strict_mode import ModeUser, obstacle_in

@@ -28,9 +28,7 @@ async def record_missed_sync(afr: DefaultMirror, fd: Fd, outcomes: Sequence[Outc
     replicas, quorum = afr.replicas, afr.replicas.quorum
     synced = frozenset(replicas.index[each.child] for each in outcomes if each.ok)
     failures = [each for each in outcomes if not each.ok and each.errno not in NEVER_SYNCED]
-    missed = {replicas.index[each.child] for each in failures}
-    if has_changes or (afr.is_inner and quorum.overlaps):  # an inner mirror tracks no changes
-        missed |= set(range(len(afr.children))) - {replicas.index[each.child] for each in outcomes}
+    missed = {replicas.index[each.child] for each in failures} | _offline(afr, outcomes, has_changes)
     if not missed or not (copies := await _copies_of(afr, fd.gfid)):
         return
     needs_heal = afr.mode.is_guarded and not quorum.met(synced & unblamed(copies, [Kind.ENTRY]))
@@ -46,6 +44,13 @@ async def record_missed_sync(afr: DefaultMirror, fd: Fd, outcomes: Sequence[Outc
         nodes = [afr.children[child] for child in sorted(synced)]
         answers = wind(nodes, Translator.fsyncdir, replicas.own_call(), fd, 0)
         replicas.quorum_reply(await afr.fencing.gather(answers, synced))
+
+
+def _offline(afr: DefaultMirror, outcomes: Sequence[Outcome[Any]], has_changes: bool) -> set[int]:
+    """Return the replicas that the sync has not reached, if they may have anything to sync."""
+    may_have_changes = has_changes or (afr.is_inner and afr.replicas.quorum.overlaps)  # an inner mirror tracks none
+    asked = {afr.replicas.index[each.child] for each in outcomes}
+    return set(range(len(afr.children))) - asked if may_have_changes else set()
 
 
 async def _copies_of(afr: DefaultMirror, gfid: Gfid) -> Mapping[int, Copy]:
