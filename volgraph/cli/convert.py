@@ -44,6 +44,6 @@ async def convert(args: argparse.Namespace, is_blank: bool = False) -> int:
             raise
         mode = "the strict protocol" if mirror.is_strict else "the blame rules"
         print(printable(f"{mirror.name} {'now' if changed else 'already'} follows {mode}"))
-        if (downgrade := mirror.downgrade()) is not None:
-            report(downgrade.message, downgrade.remedies)
+        if not changed and (weaker := mirror.weaker_rules()) is not None:
+            report(weaker.message, weaker.remedies)
     return 0

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from volgraph.graph import Graph, Option, Translator, Types, host, options_of
 from volgraph.graph.admin import LocalDisk, find_all
+from volgraph.graph.graph import written_nodes
 from volgraph.graph.linking import render
 from volgraph.graph.linking.redaction import secret_options
 from volgraph.graph.linking.secret_files import all_secrets
@@ -96,7 +97,7 @@ async def check(args: argparse.Namespace) -> int:
             continue
         if bricks_of(graph) and not host.IS_LINUX:
             print(f"{spec}: warning: its local bricks require Linux; check their directories there", file=sys.stderr)
-        count = len(graph.nodes)
+        count = len(written_nodes(graph.top))
         print(f"{spec}: ok, {count} volume{'' if count == 1 else 's'}, top {graph.top.name}")
     for spec, graph in graphs.items():
         others = [other for other in graphs.values() if other is not graph]

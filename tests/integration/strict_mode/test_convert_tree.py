@@ -9,7 +9,7 @@ import pytest
 
 import volgraph
 from tests.support.cases import nightly
-from volgraph.graph import Translator, fail
+from volgraph.graph import Graph, Translator, fail
 from volgraph.translators import Afr, Memory, Unify
 from volgraph.translators.storage.memory import MemoryStore
 
@@ -86,6 +86,36 @@ async def test_conversion_survives_a_kill_at_every_step(sites, before, interrupt
                 image = vol.graph.node(f"{name}0").image()
                 assert image.keys() - {"/"} == {"/file"}
                 assert bytes(image["/file"].content) == contents
+        if not was_killed:
+            break
+    assert step > 20
+
+
+@pytest.mark.parametrize("lost", ["d", nightly("a")])
+async def test_leaf_that_is_lost_during_the_conversion_can_be_replaced(lost):
+    tree = Tree(("ab", "cd"))
+    await tree.fill(tree.stack(*BLAME))
+    async with volgraph.open(tree.stack()) as vol:
+        await vol.heal()
+    healed = tree.stores
+    for step in itertools.count(step=2):
+        tree.stores, tree.budget = deepcopy(healed), step
+        with suppress(OSError):
+            await volgraph.convert(tree.stack())
+        was_killed, tree.budget, tree.stores[lost] = tree.budget < 0, float("inf"), MemoryStore()
+
+        with pytest.raises(OSError, match=f"cannot be converted without {lost}"):
+            await volgraph.convert(tree.stack())
+        async with Graph(tree.stack()) as graph:  # a stored tree is down without its first leaf
+            await graph.heard_from_all(5)
+            (mirror,) = (each for each in graph.find(Afr) if graph.node(lost) in each.children)
+            await mirror.accept(lost)
+            assert (await volgraph.Volume(graph).heal(verify=True)).clean
+
+        await volgraph.convert(tree.stack())
+        async with volgraph.open(top := tree.stack()) as vol:
+            assert top.is_strict
+            assert bytes(vol.graph.node(f"{lost}0").image()["/file"].content) == b"new"
         if not was_killed:
             break
     assert step > 20

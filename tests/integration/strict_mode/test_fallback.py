@@ -170,12 +170,14 @@ async def test_one_disk_from_before_the_conversion_does_not_decide(shape, served
         assert await vol.read_bytes("/log") == b"new"
 
 
-@pytest.mark.parametrize("shape", ["abc", "abcd", ("ab", "cd")], ids=str)
+@pytest.mark.parametrize(
+    ("shape", "restored"), [("abc", "ab"), ("abcd", "ab"), (("ab", "cd"), "ab"), (("ab", "cd"), "abc")], ids=str
+)
 @each_place
-async def test_two_disks_from_before_the_conversion_do_not_serve_old_data(shape, served):
+async def test_disks_from_before_the_conversion_do_not_serve_old_data(shape, restored, served):
     disks = disks_of(shape, served)
     await disks.store()
-    backups = deepcopy({name: disks.stores[name] for name in "ab"})
+    backups = deepcopy({name: disks.stores[name] for name in restored})
     await volgraph.convert(mirrors(shape, {name: disks.brick(name) for name in disks.stores}))
     async with disks.open() as vol:
         await vol.write_bytes("/log", b"new")
@@ -294,4 +296,20 @@ async def test_tree_of_served_pairs_is_guarded_at_both_levels(sites):
     restarted = Afr("ab", [Memory("a"), disks.brick("b")])  # the disk of a is not mounted
     with pytest.raises(OSError, check=lambda error: error.errno == errno.ENOTCONN):
         async with volgraph.open(restarted):
+            pass
+
+
+async def test_pair_remembers_a_served_mirror_that_is_offline():
+    disks = Disks("abc")
+
+    def stack():
+        return Afr("top", [client("ab"), disks.brick("c")])
+
+    server = Server("server", [Afr("ab", map(disks.brick, "ab"))], listen_port=PORT, auth={"ab": "*"})
+    async with Graph(server, simulated(1, "ab", disks.network)), disks.opened(stack()) as vol:
+        await vol.write_bytes("/f", b"text")
+        await vol.heal()
+
+    with pytest.raises(OSError, check=lambda error: error.errno == errno.ENOTCONN):
+        async with disks.opened(stack()):
             pass

@@ -203,7 +203,7 @@ def obstacle_on(afr: AfrOptions, roots: Mapping[int, Xdata]) -> Obstacle | None:
     against = foreign | used | of_sites
     count = len(afr.children)
     if marked:
-        is_overruled = 2 * len(against) > count and not any(_is_successor(roots[each], roots) for each in marked)
+        is_overruled = 2 * len(against) > count and not any(_is_successor(afr, roots[each], roots) for each in marked)
     else:  # rule M9: a stored tree has a quorum with fewer than half of its leaves
         is_overruled = 2 * len(against) >= count or bool(of_sites) or (bool(against) and len(roots) == count)
     if not is_overruled:
@@ -211,14 +211,19 @@ def obstacle_on(afr: AfrOptions, roots: Mapping[int, Xdata]) -> Obstacle | None:
     return Obstacle(Reason.FOREIGN, afr.children[min(foreign)].name) if foreign else Obstacle(Reason.STORED)
 
 
-def _is_successor(marked: Xdata, roots: Mapping[int, Xdata]) -> bool:
+def _is_successor(afr: AfrOptions, marked: Xdata, roots: Mapping[int, Xdata]) -> bool:
     """Return whether a strict root shows that the unmarked ones are backups from before their conversion."""
     marker = ModeMarker.read(marked)
     assert marker is not None
     own = decode(marker.mirror, marked)
     if marker.mode is not Mode.STRICT or own.identity is None:
         return False
-    unmarked = [decode(marker.mirror, root) for root in roots.values() if ModeMarker.read(root) is None]
+    plain = [root for root in roots.values() if ModeMarker.read(root) is None]
+    sites = {site.name for site in sites_of(afr)}
+    in_sites = {identity.own for root in plain for name, identity in identities(root).items() if name in sites}
+    if not in_sites.isdisjoint(own.identity.everyone):  # rule M10: only their conversion lists these UUIDs
+        return True
+    unmarked = [decode(marker.mirror, root) for root in plain]
     peers = [each for each in unmarked if each.identity is not None and each.identity.own in own.identity.everyone]
     return bool(peers) and all(sum(each.generations.values()) < sum(own.generations.values()) for each in peers)
 
@@ -262,7 +267,7 @@ def _explanation(obstacle: Obstacle | None) -> tuple[str, *tuple[Remedy, ...]]:
     subject = obstacle.subject
     match obstacle.reason:
         case Reason.TOO_FEW:
-            return f"it has fewer than {STRICT_REPLICAS_MIN} replicas", convert("add and accept another, and ")
+            return f"it has fewer than {STRICT_REPLICAS_MIN} replicas", convert("add a replica and accept it, and ")
         case Reason.GLUSTERD:
             return "it has option afr-pending-xattr, as a volume of GlusterFS does", Remedy("copy it to a new volume")
         case Reason.OPTION:

@@ -41,7 +41,7 @@ from .quorum import Quorum, risks_of
 
 SERVER_EACH = "give each replica its own server, or a different volume of this server"
 ONE_MIRROR = "list all leaves in one strict mirror"
-IMPLIED = frozenset(("strict-writes", "strict-reads", "replicate"))
+IMPLIED = frozenset(("strict-writes", "strict-reads", "replicate", "quorum-type", "quorum-count"))
 """The options of a flattened site that every strict mirror fulfils."""
 
 

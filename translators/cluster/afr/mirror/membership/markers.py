@@ -5,11 +5,13 @@ from collections.abc import Awaitable, Generator, Sequence
 from typing import Any
 
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Entries, Fd, Translator
+from volgraph.graph.graph import sites_of
 from volgraph.graph.helpers import NO_FILES
 from volgraph.graph.status import SPEC, Remedy, refusal
 from volgraph.translators.storage.changelog import AFR_PREFIX
 from volgraph.translators.storage.strict_mode import BrickKind, Mode, ModeMarker, kind_of
 
+from ..changelog import Field
 from ..members import MODE_CONFLICTS, Reject, Rejection
 from ..mode import CONVERT, Choice, MirrorMode, Reason
 from ..replica_set import ReplicaSet
@@ -35,13 +37,15 @@ def conflict_of(afr: ReplicaSet, child: int, marker: ModeMarker | None, member_l
     if marker is None:
         return None
     pending = afr.replicas.keys.pending[: len(afr.children)]
+    if afr._sites and any(Field.PENDING.key(site.name) in member_list for site in sites_of(afr)):
+        return Rejection(Reject.CONVERTING)  # its superblock is not flattened yet
     is_converted_above = marker.mirror in afr.names_above  # a tree is being made one mirror
     if not is_converted_above and (conflict := conflict_with(marker, afr.stored_name, pending, member_list)):
         return conflict
     if marker.mode is Mode.CONVERTING:
         return Rejection(Reject.CONVERTING)
     if is_converted_above:
-        return Rejection(Reject.STRICT)
+        return Rejection(Reject.STRICT, error=marker.mirror)
     return None if afr.mode.is_strict else Rejection(Reject.STRICT)
 
 
@@ -82,13 +86,18 @@ def remedies_for(
         case Reject.RENAMED:
             return [Remedy(f"name the mirror {rejection.error} in {SPEC}")]
         case Reject.STRICT:
-            return [_keep_strict(mode), Remedy("only to change to the blame rules, stop all clients; then", CONVERT)]
+            return [
+                _keep_strict(rejection, mode),
+                Remedy("only to change to the blame rules, stop all clients; then", CONVERT),
+            ]
     convert = Remedy("stop all clients; then", CONVERT)
     is_chosen = mode is not None and mode.choice is Choice.CHOSEN
     return [convert, Remedy(f"or remove option strict-writes from {SPEC}")] if is_chosen else [convert]
 
 
-def _keep_strict(mode: MirrorMode | None) -> Remedy:
+def _keep_strict(rejection: Rejection, mode: MirrorMode | None) -> Remedy:
+    if tree := rejection.error:
+        return Remedy(f"in {SPEC}, remove `strict-writes off` and other new options from {tree} and its sites")
     if mode is None or mode.obstacle is None:
         return Remedy(f"remove `option strict-writes off` from {SPEC}")
     if mode.obstacle.reason is Reason.OPTION:
