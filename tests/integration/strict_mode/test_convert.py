@@ -341,15 +341,16 @@ def test_init_creates_a_strict_volume_and_rewrites_its_spec(tmp_path, files):
     members[0].mkdir()
     for name in files:
         (members[0] / name).write_text("data")
-    succeeds("init", "--strict", spec, *members)
+    succeeds("init", "--recommended", spec, *members)
     succeeds("init", "--resume", spec)
     assert marked(tmp_path) == "abc"
     assert sorted(os.listdir(members[2])) == [".glusterfs", *files]
 
     spec.unlink()
     succeeds("init", spec, *members)
-    assert "strict-writes on" in spec.read_text()
     succeeds("status", "--check", spec)
+    with volgraph.open_sync(spec) as vol:
+        assert vol.graph.top.is_strict
 
 
 def test_init_resume_fills_and_converts_served_bricks(tmp_path):
@@ -362,8 +363,8 @@ def test_init_resume_fills_and_converts_served_bricks(tmp_path):
     assert (marked(tmp_path), (tmp_path / "c/file").read_text()) == ("abc", "data")
 
 
-def test_init_strict_refuses_two_members_and_a_default_volume(tmp_path):
-    assert command("init", "--strict", "new.vol", "a", "b", cwd=tmp_path).returncode == 2
+def test_init_recommended_refuses_two_members_and_stored_blame_bricks(tmp_path):
+    assert command("init", "--recommended", "new.vol", "a", "b", cwd=tmp_path).returncode == 2
     write(local_spec(tmp_path, False))
-    assert command("init", "--strict", "new.vol", "a", "b", "c", cwd=tmp_path).returncode == 1
+    assert command("init", "--recommended", "new.vol", "a", "b", "c", cwd=tmp_path).returncode == 1
     assert not (tmp_path / "new.vol").exists()

@@ -458,7 +458,9 @@ def test_large_read_needs_no_second_copy(vol: VolumeSync, read) -> None:
 
 @pytest.mark.parametrize("read", LARGE_READS.values(), ids=LARGE_READS)
 def test_failed_large_read_keeps_the_position(vol: VolumeSync, read) -> None:
-    vol.graph.top.readv = mock.Mock(wraps=vol.graph.top.readv, side_effect=[mock.PAIR, OSError(errno.EIO, "bad block")])
+    vol.graph.top.readv = mock.Mock(
+        wraps=vol.graph.top.readv, side_effect=[mock.DEFAULT, OSError(errno.EIO, "bad block")]
+    )
     with vol.open("/f", "w+") as file:
         file.truncate(LARGE)
         file.seek(5)
@@ -494,7 +496,7 @@ def test_size_is_current_and_includes_buffered_data(vol: VolumeSync, mode, kind,
 
 def test_close_waits_for_all_chunks_of_another_threads_write(vol: VolumeSync) -> None:
     begun = threading.Event()
-    vol.graph.top.writev = mock.Mock(wraps=vol.graph.top.writev, side_effect=lambda *_: begun.set() or mock.PAIR)
+    vol.graph.top.writev = mock.Mock(wraps=vol.graph.top.writev, side_effect=lambda *_: begun.set() or mock.DEFAULT)
     with ThreadPoolExecutor() as threads, vol.open("/f", "w") as file:
         written = threads.submit(file.write, bytearray(8 << 20))
         assert begun.wait(HANG_SECONDS)
