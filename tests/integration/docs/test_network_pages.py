@@ -141,7 +141,7 @@ def test_reload_guide_runs_from_top_to_bottom(reader: Reader, monkeypatch, capfd
     assert reader.contents("log", "a", "b", "c") == {writer.data.decode() + "before\nafter\n"}
 
 
-@pytest.mark.parametrize("replicas", [2, nightly(4), soak(8)])
+@pytest.mark.parametrize("replicas", [2, nightly(4), soak(8), soak(16)])
 @pytest.mark.parametrize("shape", tiers.SHAPES)
 def test_documented_tree_figures_match_the_benchmark(shape: str, replicas: int) -> None:
     lines = (ROOT / "benchmarks/README.md").read_text().splitlines()

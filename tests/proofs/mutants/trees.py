@@ -13,7 +13,7 @@ from unittest import mock
 from tests.proofs.mutants.detectors import Detector, Mutant
 from tests.support.simulation import removal_scenarios
 from tests.support.simulation import tiered_scenarios as scenarios
-from volgraph.graph import Fd, Translator
+from volgraph.graph import Fd, Outcome, Translator
 from volgraph.translators.cluster.afr.default import fops, journal, reconfigure, rules, tombstones
 from volgraph.translators.cluster.afr.default.heal import data, resync
 from volgraph.translators.cluster.afr.default.read import lookup
@@ -62,6 +62,13 @@ def stamp_counts_after_a_rollback(drift: object, *facts: Any) -> bool:
     return rules.stamp_rules_out_edit(drift, *facts[:-1], False)
 
 
+async def first_success_counts(mirror: Any, call: Any, target: Any, values: Any) -> Any:
+    outcomes: list[Outcome[Any]] = await inode_write.fan_out(
+        mirror.children, inode_write._fop(target), call, target, inode_write.ADD, values
+    )
+    return next(each.reply for each in outcomes if each.ok)
+
+
 async def open_empty_index(self: JoinedIndices, fd: Fd, _: object) -> None:
     fd.slots[self] = []
 
@@ -102,6 +109,12 @@ TREES = (
         "an inner mirror returns the drift of one replica",
         replacing(fops, "with_agreed_drift", lambda xdata, _: xdata),
         by_test("differences-recorded", scenarios.inner_mirror_reports_unchanged_only_if_all_replicas_do, "n01"),
+    ),
+    Mutant(
+        "L71",
+        "a replica that misses a dirty flag from above is not blamed",
+        replacing(inode_write, "_change_flags", first_success_counts),
+        by_test("differences-recorded", scenarios.replica_that_missed_flag_update_is_healed, 1),
     ),
     Mutant(
         "L72",

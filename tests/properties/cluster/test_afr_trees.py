@@ -1,6 +1,7 @@
 """Mirrors stacked on served mirrors."""
 
 import errno
+from itertools import pairwise
 
 import anyio
 import pytest
@@ -9,12 +10,12 @@ from tests.support.cases import nightly
 from tests.support.cluster.served_tree import empty_tree, put, record_fops, served_tree
 from tests.support.rules import blame_mirror, blame_plan
 from tests.support.simulation import tiered_scenarios as scenarios
-from tests.support.simulation.tiered_scenarios import at
+from tests.support.simulation.tiered_scenarios import add_to_flag, at, inner_mirror
 from volgraph.graph import NULL_GFID, Call, Gfid
 from volgraph.graph.xdata import PRE_IMAGE_KEY
 from volgraph.testing import brick, draw_faults, draw_workload, run, simulate
 from volgraph.testing.simulation.history import violations
-from volgraph.translators import Memory, Unify
+from volgraph.translators import Afr, Memory, Unify
 from volgraph.translators.common.missed_changes import expecting
 
 
@@ -150,6 +151,22 @@ def test_heal_finds_missed_writes_through_served_mirror_index():
 # --- dirty flags from a mirror above ----------------------------------------------------------------------------------
 
 
+def test_each_level_adds_the_same_number_of_fops(monkeypatch):
+    seen = record_fops(monkeypatch)
+
+    async def fops_at_a_brick(depth):
+        async with served_tree(depth) as tree:
+            await put(tree.vol, "/f")
+            await anyio.sleep(60)
+            seen.clear()
+            await put(tree.vol, "/f", "r+")
+            await anyio.sleep(20)
+            return len(seen) / 2**depth
+
+    counts = [run(lambda depth=depth: fops_at_a_brick(depth), seed=1).value for depth in (1, 2, 3)]
+    assert [deeper - fops for fops, deeper in pairwise(counts)] == [4, 4]
+
+
 @pytest.mark.parametrize("amount", [1, -1])
 def test_replica_that_misses_dirty_flag_update_is_healed(amount):
     scenarios.replica_that_missed_flag_update_is_healed(amount)
@@ -158,6 +175,19 @@ def test_replica_that_misses_dirty_flag_update_is_healed(amount):
 @pytest.mark.parametrize("holder", range(3))
 def test_surplus_dirty_flag_is_visible_and_removable(holder):
     scenarios.surplus_flag_is_reported_and_removable(holder)
+
+
+def test_dirty_flag_update_uses_transaction_on_glusterfs_bricks(monkeypatch):
+    """Their counters wrap below zero, so the replicas must stay equal."""
+    monkeypatch.setattr(Afr, "has_only_our_bricks", False)
+
+    async def main():
+        async with inner_mirror(2) as (inner, _, loc):
+            inner.children[0].received.clear()
+            await add_to_flag(inner, loc, 1)
+            assert inner.children[0].received == ["inodelk", "xattrop", "xattrop", "xattrop", "inodelk"]
+
+    run(main, seed=1)
 
 
 # --- faults inside a subtree ------------------------------------------------------------------------------------------

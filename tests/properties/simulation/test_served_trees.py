@@ -81,8 +81,8 @@ def test_faults_are_drawn_for_inner_nodes_and_bricks() -> None:
 def test_second_write_does_not_hang_on_slow_leaf_links(tree: Tree) -> None:
     _, first, second, _ = durations(tree, *(Fault(0.0, Go.LATENCY, name, seconds=0.03) for name in tree.bricks()))
 
-    assert 0.06 < first < 3
-    assert 0.06 < second < 3
+    assert 0.06 < first < 2
+    assert 0.06 < second < 2
 
 
 @pytest.mark.parametrize("server", ["n0", nightly("n00")])

@@ -237,20 +237,14 @@ def replica_that_missed_flag_update_is_healed(amount):
 
 
 def surplus_flag_is_reported_and_removable(holder):
-    """An earlier release sent the flag without a transaction, and died after it had reached one replica."""
+    """An inner server has died after it sent the flag to one replica."""
 
     async def main():
-        bricks = [Memory(f"m{number}") for number in range(3)]
-        inner = blame_mirror("inner", bricks, self_heal_daemon=False)
-        async with volgraph.open(blame_mirror("top", [inner, Memory("other")]), seams=simulated(1)) as vol:
-            await put(vol, "/f")
-            await anyio.sleep(60)
-            loc = Loc((await inner.lookup(Call(), at(b"f"))).iatt.gfid)
+        async with inner_mirror(3) as (inner, bricks, loc):
             await add_to_flag(bricks[holder], loc, 1)
             assert (await inner.heal(full=True)).clean
             assert await flag_of(inner, loc) == 1
-            await vol.heal()  # the other replicas refuse to count below zero
-            assert (await vol.heal()).clean
+            await add_to_flag(inner, loc, -1)
             assert [each.marks() for each in bricks] == [{}] * 3
 
     run(main, seed=1)

@@ -161,7 +161,7 @@ async def targets(call: Call, children: Sequence[Translator], gfid: Gfid) -> Seq
 
 
 def without_dirty_flags(xattrs: Mapping[str, bytes]) -> dict[str, bytes]:
-    """Drop the dirty flags of mirrors above, which earlier releases may have left unequal on good replicas."""
+    """Drop the dirty flags of mirrors above, which may differ between good replicas (see `default.txn.inode_write`)."""
     return {name: value for name, value in xattrs.items() if not is_dirty_key(name)}
 
 

@@ -835,8 +835,7 @@ def _best_reply(
 def _merged(afr: DefaultMirror, reply: LookedUp, outcomes: Lookups, good: Collection[int]) -> LookedUp:
     """Complete one replica's reply with what a mirror above must know of all of them.
 
-    That is the highest dirty flag of the `good` replicas, and drift only if all agree on it. Earlier releases changed
-    those flags without a transaction, so a stored tree may have a surplus on one replica, which must not stay hidden.
+    That is the highest dirty flag of the `good` replicas (see `txn.inode_write`), and drift only if all agree on it.
     """
     merged = highest(outcomes[child].reply.xdata for child in good)
     flags = {name: value for name, value in merged.items() if is_dirty_key(name) and not afr.replicas.keys.owned(name)}

@@ -1,12 +1,13 @@
 """Changes to an inode: data writes, metadata changes and xattrops.
 
 - The data writes to one file share an open transaction (eager lock), so each costs one round trip.
-- Each metadata change, including one of an xattr or of the counters of a mirror above, runs in a transaction of its
-  own.
+- Each metadata change, including one of an xattr, runs in a transaction of its own.
+- An xattrop that changes only the dirty flags of a mirror above normally needs no transaction.
 """
 
 import errno
 import os
+import struct
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -23,16 +24,19 @@ from volgraph.graph import (
     Iatt,
     Loc,
     NewAttributes,
+    Outcome,
     Translator,
     Written,
     XattropKind,
     Xattrs,
     fail,
+    fan_out,
 )
+from volgraph.graph.attempt import forbid_repeat
 from volgraph.graph.errors import ReplicasDiffer
-from volgraph.graph.logs import get_logger
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.xdata import APPEND_KEY, MISSED_KEY
-from volgraph.translators.cluster.afr.mirror.changelog import CONTENTS, Kind, settling
+from volgraph.translators.cluster.afr.mirror.changelog import CONTENTS, ZEROS, Kind, is_dirty_key, settling, unpacked
 from volgraph.translators.cluster.afr.mirror.lock_types import InodeLock
 from volgraph.translators.cluster.afr.mirror.protocol import TargetFop
 from volgraph.translators.common.missed_changes import UNKNOWN, PreImage, empty
@@ -41,10 +45,11 @@ from volgraph.translators.storage.changelog import AFR_PREFIX
 from ..inspection import missed_unlink, readable_for
 from ..read.inode_read import settle_inode
 from ..read.lookup import object_at
+from ..rules import symmetric_error
 from ..state import DefaultMirror
 from .change import Change, run_single_change
 from .eager_lock import Claim, OpenTransaction, OpenTransactions
-from .fast_paths import FastTransaction, may_defer_lock, may_use_compound
+from .fast_paths import FastTransaction, is_healthy, may_defer_lock, may_use_compound
 from .runner import Outcomes, Phases
 from .transaction import InDoubt
 
@@ -360,18 +365,105 @@ async def _in_metadata_transaction[T: (Loc, Fd), R](
 
 
 # --- xattrops from a mirror above -------------------------------------------------------------------------------------
+# That mirror's dirty flags are changed without a transaction; all other counters need one.
+#
+# A transaction here sends three xattrops of its own, so each level of a tree would triple the work at the bricks. A
+# dirty flag needs no lock and no pre-op, because it need not be equal on all replicas. The invariant is:
+#
+#     On every good replica the flag is at least the number of changes that the mirror above has in progress.
+#
+# A surplus only costs a comparison. These rules keep the invariant:
+#
+# - The shortcut is taken only while all replicas are online, good, and bricks of volgraph, which never count below
+#   zero.
+# - A replica that misses the change is blamed, and a heal copies the flag to it like any attribute.
+# - A lookup returns the highest flag of all good replicas, so the healer above finds and removes every surplus.
+# - Replicas that differ only in such flags are not in conflict.
+#
+# Pending counters always take a transaction: a surplus of blame could be a split-brain.
+
+ADD = XattropKind.ADD_ARRAY
+AMOUNTS = struct.Struct(">3i")
+"""The signed numbers that an xattrop adds to the three counters of a key."""
 
 
 async def change_counters[T: (Loc, Fd)](
     afr: DefaultMirror, call: Call, target: T, kind: XattropKind, values: Mapping[str, bytes]
 ) -> Xattrs:
     """Carry out xattrop or fxattrop on all replicas."""
-    fop: Any = Translator.fxattrop if isinstance(target, Fd) else Translator.xattrop
-    only_reads = kind == XattropKind.ADD_ARRAY and _reads_counters(call, values)
-    reply: Xattrs = await _in_metadata_transaction(afr, fop, call, target, (kind, values), only_reads)
+    target = await object_at(afr, call, target)
+    flags = {key: each for key, each in values.items() if is_dirty_key(key) and len(each) == AMOUNTS.size and any(each)}
+    if kind == ADD and flags and await _may_skip_transaction(afr, call, target):
+        others = {**values, **dict.fromkeys(flags, ZEROS)}
+        if not any(map(any, others.values())) and call.asked(MISSED_KEY) is None:
+            return await _change_flags(afr, call, target, values)
+        if all(max(AMOUNTS.unpack(each)) <= 0 for each in flags.values()):  # the flag covers the time in between
+            await change_attributes(afr, _fop(target), call, target, ADD, others)
+            return await change_counters(afr, call.with_xdata(None), target, ADD, {**_reading(values), **flags})
+    only_reads = kind == ADD and _reads_counters(call, values)
+    reply: Xattrs = await _in_metadata_transaction(afr, _fop(target), call, target, (kind, values), only_reads)
     return reply
 
 
 def _reads_counters(call: Call, values: Mapping[str, bytes]) -> bool:
     """Return whether an xattrop only adds zeros to the counters of a mirror above, and journals nothing."""
     return call.asked(MISSED_KEY) is None and all(key.startswith(AFR_PREFIX) and not any(values[key]) for key in values)
+
+
+async def _may_skip_transaction(afr: DefaultMirror, call: Call, target: Loc | Fd) -> bool:
+    replicas = afr.replicas
+    if not is_healthy(afr) or not afr.has_only_our_bricks:
+        return False
+    slot = target.slots.get(afr) if isinstance(target, Fd) else None
+    if slot is not None and (slot.missing or slot.lost):
+        return False
+    if not replicas.last_readable(target.gfid):
+        await readable_for(afr, call, target)
+    return is_healthy(afr, [target.gfid])
+
+
+async def _change_flags(afr: DefaultMirror, call: Call, target: Loc | Fd, values: Mapping[str, bytes]) -> Xattrs:
+    """Send the change to all replicas without a transaction.
+
+    Unless all reply alike, a transaction then blames those that failed and reads the counters from a good one.
+    """
+    forbid_repeat()
+    outcomes = await fan_out(afr.children, _fop(target), call, target, ADD, values)
+    for child, outcome in enumerate(outcomes):
+        if outcome.errno == errno.EOVERFLOW:
+            with best_effort(log):
+                outcomes[child] = Outcome(outcome.child, await _add_down_to_zero(outcome.child, call, target, values))
+    if (error := symmetric_error(outcomes)) is not None:
+        raise error
+    if all(each.ok and each.reply.values == outcomes[0].reply.values for each in outcomes):
+        reply: Xattrs = outcomes[0].reply
+        return reply
+    # It builds on no earlier change. It is not `only_reads`, since it stores the blame for the flag.
+    transaction = FastTransaction(afr, Kind.METADATA, [InodeLock.for_metadata(target)], [target], settled=True)
+    transaction.drop(dict(enumerate(outcomes)))
+    change: Change[Xattrs] = Change(transaction, call, _fop(target), (target, ADD, _reading(values)))
+    return (await run_single_change(change)).reply
+
+
+async def _add_down_to_zero(child: Translator, call: Call, target: Loc | Fd, values: Mapping[str, bytes]) -> Xattrs:
+    """Subtract no more than this replica has. The healer above subtracts the highest flag of all replicas."""
+    xattrop = getattr(child, _fop(target).__name__)
+    stored = (await xattrop(call, target, ADD, _reading(values))).values
+    limited = {
+        key: AMOUNTS.pack(
+            *map(max, AMOUNTS.unpack(each), (-count for count in unpacked(stored.get(key))), strict=False)
+        )
+        for key, each in values.items()
+        if any(each)
+    }
+    reply: Xattrs = await xattrop(call, target, ADD, {**values, **limited})
+    return reply
+
+
+def _reading(values: Mapping[str, bytes]) -> dict[str, bytes]:
+    """Return the xattrop values that only read these keys."""
+    return {key: bytes(len(each)) for key, each in values.items()}
+
+
+def _fop(target: Loc | Fd) -> Any:
+    return Translator.fxattrop if isinstance(target, Fd) else Translator.xattrop
