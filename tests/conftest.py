@@ -120,6 +120,14 @@ def _skip_disk_syncs() -> Iterator[None]:
 
 
 @pytest.fixture(scope="session", autouse=True)
+def _private_state_directory() -> Iterator[None]:
+    """Keep the tickets of pairs out of the user's home directory, also in child processes."""
+    with tempfile.TemporaryDirectory(prefix="volgraph-state-") as directory, pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_STATE_HOME", directory)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
 def _restore_ignored_signals() -> None:
     """Under `nohup` or in a background job these signals are ignored, and child processes would inherit that."""
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:

@@ -141,6 +141,20 @@ class Sockets:
 
     _markers = MarkerFiles()
 
+    async def _is_own_host(self, host: str) -> bool:
+        """Return whether a name leads to this machine. Only then can a socket be bound to its address."""
+        if is_path(host):
+            return True
+        family, kind, _, _, address = (await anyio.getaddrinfo(host, 0, type=socket.SOCK_DGRAM))[0]
+        with socket.socket(family, kind) as probe:
+            try:
+                probe.bind(address)
+            except OSError as error:
+                if error.errno != errno.EADDRNOTAVAIL:
+                    raise
+                return False
+        return True
+
     async def connect(self, host: str, port: int, receiver: Receiver) -> Connection:
         _require_sockets()
         if is_path(host):

@@ -27,6 +27,7 @@ from . import log_queue
 from .futures import ReplyFuture, running_loop
 from .markers import MarkerFiles, Markers, MemoryMarkers
 from .syscalls import Disk
+lazy from . import tickets
 
 # --- thread pool ------------------------------------------------------------------------------------------------------
 # A few threads for blocking calls: fsync, cold reads, large deletes. One wake-up of the loop collects all results.
@@ -262,6 +263,13 @@ class Seams:
         if (markers := getattr(self.network, "_markers", None)) is None:
             markers = MarkerFiles() if _runs_in_real_time() else self._unshared
         return markers
+
+    def _tickets(self, has_durable_bricks: bool) -> tickets.Tickets:
+        """Return the tickets of this graph's host. Bricks that end with this process leave no file."""
+        simulated: tickets.Tickets | None = getattr(self.network, "_tickets", None)
+        if simulated is not None:
+            return simulated
+        return tickets.TicketFiles() if has_durable_bricks and _runs_in_real_time() else tickets.PROCESS_TICKETS
 
     def new_gfid(self) -> Gfid:
         """Return a new random gfid in the form of a version 4 UUID.

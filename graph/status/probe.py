@@ -256,6 +256,8 @@ def _with_roles(status: NodeStatus, node: Translator) -> NodeStatus:
         status = attrs.evolve(status, children=tuple(replicas))
     if status.is_mirror and status.is_up:
         status = attrs.evolve(status, required=_required_replicas(node))
+    if (membership := implementation_of(node, Membership)) is not None:
+        status = attrs.evolve(status, ticket_holder=membership._ticket_holder())
     if implementation_of(node, Rebalancing) is not None:
         namespace = next((each.name for each in node.below if each not in node.children), "")
         status = attrs.evolve(status, is_pool=True, namespace=namespace)

@@ -3,7 +3,7 @@
 A test or fixture takes the fixture `mirror_kind`. That is `PAIR`, unless the test, its class or its module is marked
 `on_recommended` or `on_both_kinds`.
 
-`PAIR` has the plain spelling. With three or more children that is strict, so such a test needs `tests.support.rules`.
+`PAIR` follows GlusterFS's form of the blame rules, so either replica serves alone. `RECOMMENDED` is strict.
 """
 
 from dataclasses import dataclass
@@ -11,7 +11,7 @@ from dataclasses import dataclass
 import pytest
 
 from tests.support.gluster.volfiles import volume
-from tests.support.rules import STRICT
+from tests.support.rules import BLAME_PAIR, STRICT, blame_mirror
 from volgraph.translators import Afr, Memory, Posix
 
 
@@ -26,14 +26,14 @@ class MirrorKind:
 
     @property
     def init_flags(self):
-        return ["--recommended"] if self.is_recommended else []
+        return ["--recommended"] if self.is_recommended else ["--glusterfs-rules"]
 
     def options(self):
         """Return the options of the afr, as a spec writes them."""
-        return dict(STRICT) if self.is_recommended else {}
+        return dict(STRICT if self.is_recommended else BLAME_PAIR)
 
     def of(self, children, name="mirror", **options):
-        return (Afr.recommended if self.is_recommended else Afr)(name, children, **options)
+        return (Afr.recommended if self.is_recommended else blame_mirror)(name, children, **options)
 
     def in_memory(self, **options):
         return self.of([Memory(name) for name in self.replicas], **options)

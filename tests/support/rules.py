@@ -10,12 +10,20 @@ lazy from volgraph import testing
 
 BLAME = {"strict-writes": "off"}
 """GlusterFS's form of the blame rules, as the options of a spec."""
+BLAME_PAIR = {**BLAME, "quorum-type": "none"}
+"""The same for two replicas, which otherwise need each other."""
 STRICT = {"strict-writes": "on"}
 
 
 def blame_mirror(name, children=(), **options):
-    """Return an `Afr` that follows GlusterFS's form of the blame rules, unless `options` has `strict_writes`."""
-    return Afr(name, children, **{"strict_writes": False, **options})
+    """Return an `Afr` that follows GlusterFS's form of the blame rules, unless `options` has `strict_writes`.
+
+    As in GlusterFS, either replica of a pair then serves alone.
+    """
+    children = [*children]
+    is_blame_pair = len(children) == 2 and options.get("strict_writes", False) is False
+    quorum = {"quorum_type": "none"} if is_blame_pair else {}
+    return Afr(name, children, **{"strict_writes": False, **quorum, **options})
 
 
 def blame_plan(name, *children, **options):

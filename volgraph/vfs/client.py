@@ -24,6 +24,8 @@ from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.futures import all_settled, running_loop
 from volgraph.graph.runtime.running import RunningChanges, scope_of
 from volgraph.graph.runtime.seams import monotonic_here
+from volgraph.graph.status.diagnosis import diagnose
+from volgraph.graph.status.problems import PAIR_REFUSALS, Remedy
 from volgraph.graph.status.text import remedies_of, with_remedies
 from volgraph.graph.xdata import fresh_gfid_xdata
 
@@ -43,6 +45,12 @@ def down_reasons(graph: Graph) -> str:
     """List the nodes that are down, with their reasons, or return ""."""
     down = [node for node in graph.nodes if node.state is State.DOWN and _has_own_reason(node)]
     return "; ".join(f"{node.name}: {node.down_reason or 'down'}" for node in down)
+
+
+def _ways_to_continue(graph: Graph) -> tuple[Remedy, ...]:
+    """Return the remedies for the pairs that are down although one replica is online."""
+    problems = [problem for node in graph.nodes if node.state is State.DOWN for problem in diagnose(node)]
+    return tuple(remedy for problem in problems if problem.code in PAIR_REFUSALS for remedy in problem.remedies)
 
 
 def _has_own_reason(node: Translator) -> bool:
@@ -146,6 +154,8 @@ class Caller:
             with_detail(error, attached.why_read_only)
         elif error.errno == errno.ENOTCONN:
             with_detail(error, down_reasons(self.graph))
+            if not remedies and (remedies := _ways_to_continue(self.graph)):
+                with_remedies(error, remedies, self.spec)
         elif error.errno in (errno.EACCES, errno.EPERM) and not host.HAS_UIDS and self.call.uid == host.NOBODY:
             with_detail(error, ACTS_AS_NOBODY)
         return error

@@ -35,6 +35,8 @@ from volgraph.testing import run
 from volgraph.translators import Afr, Memory
 from volgraph.translators.cluster.afr.mirror.heal.throttle import ScrubThrottle
 from volgraph.translators.cluster.afr.strict import healer
+from volgraph.translators.storage.recent import _place
+lazy from volgraph.translators.storage.posix.disk import recent
 
 FILES = 120
 KILLED = """
@@ -65,6 +67,16 @@ def crashed_mirror(directory, names, above=""):
     return spec
 
 
+def unmarked_file(brick):
+    """Return an old file that no heal compares. Gfids are random, so some share the mark of a recent change."""
+    marks = recent.decode((brick / ".glusterfs" / os.fsdecode(recent.FILE_NAME)).read_bytes())
+    for path in sorted(brick.glob("d2/*")):
+        word, bit = _place(os.getxattr(path, "trusted.gfid"))
+        if not marks.get(word, 0) & bit:
+            return path
+    raise AssertionError("every old file is marked")
+
+
 @pytest.mark.linux
 @pytest.mark.parametrize("names", ["c", "abc"])
 def test_host_crash_does_not_recover_every_old_file(tmp_path, monkeypatch, names):
@@ -83,7 +95,8 @@ def test_host_crash_does_not_recover_every_old_file(tmp_path, monkeypatch, names
 
 @pytest.mark.linux
 def test_until_healthy_only_heals_and_status_advises_a_scrub(tmp_path):
-    spec, rotten = str(crashed_mirror(tmp_path, "c")), tmp_path / "c/d2/f2"
+    spec = str(crashed_mirror(tmp_path, "c"))
+    rotten = unmarked_file(tmp_path / "c")
     before = rotten.stat()
     rotten.write_bytes(b"rot")  # only a scrub finds this
     os.utime(rotten, ns=(before.st_atime_ns, before.st_mtime_ns))

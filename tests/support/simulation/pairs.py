@@ -1,4 +1,4 @@
-"""Two simulated servers below mirrors with `wait-for-peer`, and a seeded search over their stops and starts."""
+"""Two simulated servers below plain mirrors, and a seeded search over their stops and starts."""
 
 import random
 from collections import Counter
@@ -6,11 +6,11 @@ from contextlib import asynccontextmanager, suppress
 
 import anyio
 
-from tests.support.rules import blame_mirror
 from volgraph.graph import State
 from volgraph.testing.runtime.loop import run
 from volgraph.testing.simulation.cluster import Cluster, to_brick
 from volgraph.testing.simulation.plan import AFR, Tree, brick
+from volgraph.translators import Afr
 from volgraph.translators.cluster.afr.mirror import superblock
 from volgraph.volume import Volume
 
@@ -19,22 +19,21 @@ SETTLE_SECONDS = 10
 
 class Servers(Cluster):
     def __init__(self, seed, tasks, options):
-        super().__init__(Tree("m", AFR, (brick("a"), brick("b"))), seed, tasks)
-        self.options = {"wait_for_peer": True, **options}
+        super().__init__(Tree("m", AFR, (brick("a"), brick("b"), brick("c"))), seed, tasks)
+        self.options = options
         self.options_of = {}
 
     def client(self, host):
         options = {**self.options, **self.options_of.get(host, {})}
         interval = options.pop("reconnect", 1)
-        return self.graph(
-            host, blame_mirror("m", [to_brick(name, reconnect_interval=interval) for name in "ab"], **options)
-        )
+        links = [to_brick(name, reconnect_interval=interval) for name in options.pop("replicas", "ab")]
+        return self.graph(host, Afr("m", links, **options))
 
     @asynccontextmanager
     async def opened(self, host="client", **options):
         self.options_of[host] = options
         async with self.process(host) as graph:
-            await graph.heard_from_all(5)
+            await graph.heard_from_all(10)
             yield Volume(graph, umask=0o022)
 
     async def do(self, steps, pause=SETTLE_SECONDS):
@@ -48,18 +47,21 @@ class Servers(Cluster):
                 await self.hosts[name].kill("all" if action == "!" else "synced")
             await anyio.sleep(pause)
 
-    async def write(self, data, path="f", **options):
-        async with self.opened("writer", **options) as volume:
+    async def write(self, data, path="f", host="client", **options):
+        async with self.opened(host, **options) as volume:
             await put(volume, data, path)
 
-    async def read(self):
+    async def read(self, host="client", **options):
         """Return what a new client reads, or None if the volume is down."""
-        async with self.opened("reader", self_heal_daemon=False) as volume:
+        async with self.opened(host, self_heal_daemon=False, **options) as volume:
             return await volume.read_bytes("f") if volume.graph.top.state is State.UP else None
 
     def grants(self):
-        stored = [superblock.decode("m", host.store.root.xattrs).grant for host in self.hosts.values()]
-        return [grant and grant.kind.name for grant in stored]
+        stored = [superblock.decode("m", host.store.root.xattrs).tiebreak for host in self.hosts.values()]
+        return [record.kind.name for record in stored[:2]]
+
+    def tickets(self):
+        return [superblock.decode("m", self.hosts[name].store.root.xattrs).tiebreak.ticket for name in "ab"]
 
 
 async def put(volume, data, path="f"):
@@ -70,7 +72,10 @@ async def put(volume, data, path="f"):
 
 
 def simulate(scenario, seed=0, **options):
-    """Run `scenario(servers)` on a pair whose file `f` contains `old`."""
+    """Run `scenario(servers)` on a pair whose file `f` contains `old`. The host `client` has the ticket.
+
+    A third server, `c`, is in no spec at first.
+    """
 
     async def main():
         async with anyio.create_task_group() as tasks:
@@ -97,9 +102,10 @@ async def random_orders(servers, steps=30):
         await servers.write(acked[host], host)
 
     async def operate(volume, host):
-        if len(up := volume.graph.top.replicas.up) == 1 and (server := servers.hosts["ab"[min(up)]]).running:
+        survivor = volume.graph.top.replicas.quorum.survivor
+        if survivor is not None and (server := servers.hosts["ab"[survivor]]).running:
             paths = dict(server.store.walk())
-            is_alone = sum(each.running for each in servers.hosts.values()) == 1
+            is_alone = sum(servers.hosts[name].running for name in "ab") == 1
             seen["alone"] += is_alone
             seen["stale"] += is_alone and any(f"/{name}" not in paths for name in made)
         other = rng.choice(list(hosts))

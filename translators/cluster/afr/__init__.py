@@ -13,7 +13,7 @@ Neither protocol imports the other, and the mirror imports neither.
 from volgraph.graph.healing import HealItem, HealReport
 
 from .afr import Afr
-from .mirror.mode import STRICT_REPLICAS_MIN, Obstacle, Reason, obstacle_on, weakness
+from .mirror.mode import Obstacle, Reason, obstacle_on, weakness
 from .mirror.quorum import Quorum
 from .mirror.scan import blamed_replicas
 from .mirror.superblock import mirror_labels
@@ -30,7 +30,6 @@ lazy from .forecast import Forecast, with_modes
 
 __all__ = [
     "HEAL_FIRST",
-    "STRICT_REPLICAS_MIN",
     "Afr",
     "Converter",
     "Forecast",

@@ -15,7 +15,6 @@ from attrs import define, field
 from volgraph.graph.status import Remedy, refusal
 from volgraph.opening import PORT, graph_of
 from volgraph.text import quoted
-from volgraph.translators.cluster.afr import STRICT_REPLICAS_MIN
 from volgraph.volspec import load
 from volgraph.volspec.reading import YAML_SUFFIXES
 
@@ -29,7 +28,6 @@ NAME = re.compile(r"\w[\w.-]{0,63}", re.ASCII)
 SPEC_SUFFIXES = (".vol", *YAML_SUFFIXES)
 MIRRORS = ("cluster/afr", "cluster/replicate")
 QUORUM_WAIT_SECONDS = 300
-PAIR_RULES = {"wait-for-peer": "on"}
 
 
 @define
@@ -170,20 +168,15 @@ def _replica_count(main: SpecFile, mirror: Node) -> int:
 
 def _choose_rules(plan: Plan, mirror: Node) -> Iterator[str]:
     """Set the options of a top mirror, and yield an explanation of each choice. No derived option is written."""
-    main, options = plan.specs.main, mirror.options
-    count = _replica_count(main, mirror)
-    is_tree = any(file.has_mirror for file in (main, *plan.specs.servers))
+    options = mirror.options
     if not plan.is_new:
         yield "the existing mirror keeps its rules"
     elif BLAME.items() <= options.items():
         yield "strict-writes off: the blame rules, as GlusterFS follows them; reads may be stale"
-    elif count >= STRICT_REPLICAS_MIN:
+    else:
         options.update(STRICT)
         yield "strict-writes on: every acknowledged change is on a majority, and no stale replica is read"
         yield "a mount caches: a file that is already open may lag behind other clients, unless it is locked"
-    if plan.is_new and count == 2 and not is_tree and not bricks_in(main):
-        options.update(PAIR_RULES)
-        yield "wait-for-peer: after a restart, a server serves alone only if it was the last one online"
     wait = options.setdefault("quorum-wait", str(QUORUM_WAIT_SECONDS))
     yield f"quorum-wait {wait}: without a quorum, calls wait that many seconds before they fail"
 

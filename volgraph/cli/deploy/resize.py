@@ -20,7 +20,7 @@ from volgraph.graph.status import Remedy, refusal
 from volgraph.graph.status.text import counted, sh_quoted
 from volgraph.opening import PORT, graph_of
 from volgraph.text import quoted
-from volgraph.translators.cluster.afr import STRICT_REPLICAS_MIN, Afr, with_modes
+from volgraph.translators.cluster.afr import Afr, with_modes
 from volgraph.volspec import Spec, load, parse
 
 from ..common import UsageError, report
@@ -280,8 +280,8 @@ def shrink(root: Path, names: Sequence[str]) -> None:
     before = deployment.replicas
     removed = {name: _take_server(deployment, name) for name in names}
     remaining = [directory for name, directory in before.items() if name not in names]
-    if len(remaining) < STRICT_REPLICAS_MIN:
-        fact = f"{len(remaining)} replicas would remain, and a strict mirror needs {STRICT_REPLICAS_MIN}"
+    if len(remaining) < 2:
+        fact = "a deployment needs at least two replicas"
         raise UsageError(fact, "first add a server with --grow")
     _require_majority(len(remaining), len(names))
     deployment.edit_specs({}, names)

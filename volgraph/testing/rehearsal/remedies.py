@@ -14,7 +14,7 @@ from volgraph.graph import Translator, children_first, link
 from volgraph.graph.admin import mirrors_in
 from volgraph.graph.linking.render import options_set
 from volgraph.graph.options import options_of
-from volgraph.translators.cluster.afr import STRICT_REPLICAS_MIN, Afr, with_modes
+from volgraph.translators.cluster.afr import Afr, with_modes
 from volgraph.volspec import SpecError
 
 from .deployment import Deployment, with_options
@@ -41,11 +41,6 @@ def _for_mirrors(options: Callable[[Afr], Options]) -> Callable[[Translator], Op
 
 
 @_for_mirrors
-def _wait_for_peer(afr: Afr) -> Options:
-    return {"wait-for-peer": "on"} if afr.is_served_pair and not afr.wait_for_peer else {}
-
-
-@_for_mirrors
 def _majority(afr: Afr) -> Options:
     count = len(afr.children)
     has_minority_quorum = afr.mode.quorum.met(range(count // 2))
@@ -60,9 +55,7 @@ def _strict_reads(afr: Afr) -> Options:
 @_for_mirrors
 def _strict_writes(afr: Afr) -> Options:
     """Only for mirrors that opt out: no option makes another one strict."""
-    has_sites = bool(with_modes(afr.children))
-    has_enough_replicas = has_sites or len(afr.children) >= STRICT_REPLICAS_MIN
-    return {"strict-writes": "on"} if afr.strict_writes is False and has_enough_replicas else {}
+    return {"strict-writes": "on"} if afr.strict_writes is False else {}
 
 
 @_for_mirrors
@@ -82,7 +75,6 @@ def _ping_timeout(node: Translator) -> Options:
 
 
 REMEDIES = (
-    Remedy([Column.STALE_READS, Column.CONFLICTS], _wait_for_peer),
     Remedy(SAFETY, _majority),
     Remedy([Column.STALE_READS], _strict_reads),
     Remedy([Column.WRITABLE, *SAFETY], _strict_writes),

@@ -179,7 +179,7 @@ async def remaining_without(afr: DefaultMirror, name: str) -> Remaining:
     for child in sorted(unfinished - behind):
         began_ns = (members[child].resync or ResyncMarker()).began_ns
         incomplete[afr.replicas.name_of(child)] = await _changed_since(afr.children[child], began_ns)
-    if not members.may_serve(left) or afr.pair.waiting is not None:
+    if not members.may_serve(left):
         behind |= left
     incomplete |= {afr.replicas.name_of(child): [] for child in sorted(behind)}
     left |= behind

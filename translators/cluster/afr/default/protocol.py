@@ -117,8 +117,6 @@ class DefaultProtocol(DefaultState):
         number = require_removable(afr, name)
         if number in afr.replicas.left_out:
             await require_known_to_none(afr, afr.replicas.members.identities, number)
-        if (waiting := afr.pair.waiting) is not None and waiting.index != number:
-            await afr.pair.force(waiting.index)
         afr.outdated.abandon(number)
         afr.stale_markers.withdrawn = True
         afr.update_members(better=True)  # abandon its unique changes so the others can serve

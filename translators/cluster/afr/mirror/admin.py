@@ -35,7 +35,7 @@ from .members import Reject
 from .membership.histories import forget_history, other_histories, require_healed_histories
 from .membership.last_use import last_change
 from .membership.reconfigure import Foreign, ForeignDisk, files
-from .status import waiting_for_peer
+from .tiebreaker import waiting_for_peer
 from .trigger import HealTrigger
 
 log = get_logger("afr")
@@ -172,12 +172,16 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
         replicas = self.afr.replicas
         others = {child for child in replicas.up if replicas.name_of(child) not in names}
         lacks_data = any(others.isdisjoint(replicas.order[:number]) for number in self.afr.wanted_copies.numbers)
-        return replicas.quorum.met(others) and not lacks_data
+        may_fail_over = self.afr.tiebreaker.may_fail_over_to(others) and bool(self._ticket_holder())
+        return (replicas.quorum.met(others) or may_fail_over) and not lacks_data
+
+    def _ticket_holder(self) -> str:
+        return self.afr.tiebreaker.holder
 
     def log_missing(self) -> None:
         reasons = {child.name: child.down_reason or "no reply yet" for child in self.afr.children}
-        if (waiting := self.afr.pair.waiting) is not None:
-            reasons[waiting.name] = waiting_for_peer(self.afr, waiting).message
+        if (waiting := self.afr.tiebreaker.waiting) is not None:
+            reasons[waiting.name] = waiting_for_peer(self.afr.replicas.names, waiting.index).message
         self.afr.offline_log.log_missing(self.afr.kept_out, reasons.__getitem__)
 
     async def prepare_eject(self, name: str) -> None:
@@ -188,8 +192,8 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
         for problem in diagnose(self.afr):
             if (problem.node, problem.code) == (name, Reject.UNKNOWN_NAME):
                 raise refusal(errno.ENODATA, f"{name} is not accepted: {problem.message}", *problem.remedies)
-        if (waiting := self.afr.pair.waiting) is not None and waiting.name == name:
-            problem = waiting_for_peer(self.afr, waiting)
+        if (waiting := self.afr.tiebreaker.waiting) is not None and waiting.name == name:
+            problem = waiting_for_peer(self.afr.replicas.names, waiting.index)
             raise refusal(errno.ENODATA, f"{name} is not accepted: {problem.message}", *problem.remedies)
         _require_own_place(self.afr, name)
         self.afr.protocol.check_accept(name)

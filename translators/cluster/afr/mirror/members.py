@@ -98,6 +98,8 @@ class Reject(StrEnum):
     """Another disk has been accepted in its place."""
     AMBIGUOUS = "ambiguous"
     """Two disks were this replica in turn, and nothing shows which came later."""
+    OVERRULED = "overruled"
+    """Both replicas of a strict pair have served alone, and the other prevails."""
     UNKNOWN_NAME = "unknown-name"
     """No root has the spec's mirror name, and the roots do not show which stored mirror it means."""
     ROLLED_BACK = "rolled-back"
@@ -224,8 +226,6 @@ class Member:
     """
     reported_newer: tuple[str, ...] = ()
     """Like a set in `needs` that is not met, but by name and from the stale marker of another client."""
-    needs_peer: bool = False
-    """Whether `wait-for-peer` forbids it to serve alone."""
     suspect: bool = False
     """Whether its host lost power while it was in use."""
     blames_peers: bool = False
@@ -336,8 +336,6 @@ class Members:
         """Move each admitted replica to `STANDBY`, `ONLINE` or `FENCED`."""
         admitted = self.admitted
         current = self.may_serve(admitted) - self.where(lambda member: member.reported_newer)
-        if len(responsive := current.difference(fenced) or current) == 1:
-            current -= responsive & self.where(lambda member: member.needs_peer)
         for member in map(self.__getitem__, admitted):
             if (member.index in current) == (member.state is State.STANDBY):
                 member.fire(Event.CURRENT if member.index in current else Event.OUTDATED)

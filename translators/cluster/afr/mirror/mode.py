@@ -16,6 +16,7 @@ from volgraph.graph.graph import sites_of, written_children
 from volgraph.graph.linking.placement import Outlined
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy
 from volgraph.graph.translator import implementation_of
+from volgraph.translators.storage.base import VOLUME_ID_KEY
 from volgraph.translators.storage.changelog import COUNT_KEY
 from volgraph.translators.storage.strict_mode import BrickKind, Mode, ModeMarker, ModeUser, kind_of, obstacle_in
 
@@ -23,9 +24,10 @@ from .options import AfrOptions
 from .quorum import Quorum, quorum_of
 from .superblock import decode, identities
 
-STRICT_REPLICAS_MIN = 3
 LAGGARD_SECONDS = 2.0
 """The default `laggard-timeout` of a strict mirror over servers."""
+GLUSTERFS_KEYS = ("trusted.glusterfs.dht", VOLUME_ID_KEY)
+"""The xattrs by which the root of a brick shows that GlusterFS has used it."""
 CONVERT = ("volgraph", "convert", SPEC)
 
 
@@ -43,7 +45,6 @@ class Choice(Enum):
 class Reason(Enum):
     """Why a mirror cannot be strict."""
 
-    TOO_FEW = auto()
     GLUSTERD = auto()
     """`afr-pending-xattr` is set, as in the volumes that GlusterFS manages."""
     OPTION = auto()
@@ -58,6 +59,8 @@ class Reason(Enum):
     """The bricks were used under the blame rules."""
     FILES = auto()
     """New bricks have files, which only the blame rules merge."""
+    GLUSTERFS = auto()
+    """Like `STORED` or `FILES`, and GlusterFS may still use the bricks."""
     FOREIGN = auto()
     """A server is GlusterFS's, or exports something other than a brick."""
 
@@ -82,6 +85,10 @@ class MirrorMode:
     strict_reads: bool
     laggard_timeout: float
     quorum: Quorum
+    has_tiebreaker: bool = False
+    """Whether it is a strict pair, of which one replica may be allowed to serve alone."""
+    needs_both: bool = False
+    """Rule P9: whether it is a pair that does not fail over, although its spec has no `quorum-type`."""
 
     @property
     def may_fall_back(self) -> bool:
@@ -110,11 +117,13 @@ def mode_of(afr: AfrOptions, obstacle: Obstacle | None, is_stacked: bool) -> Mir
             strict_reads=True,
             laggard_timeout=timeout if afr.laggard_timeout is None else afr.laggard_timeout,
             quorum=Quorum(count, _majority_of(count)),
+            has_tiebreaker=count == 2 and afr.quorum_type != "fixed",
         )
     may_guard = choice is Choice.DERIVED and afr.known_children and count > 1
-    # Rule M7: nothing above a site can see that its only online replica is stale. `wait-for-peer` guards a pair itself.
-    needs_overlap = may_guard and is_stacked and not afr.wait_for_peer
-    quorum = quorum_of(afr.quorum_type or ("auto" if needs_overlap else ""), afr.quorum_count, count)
+    needs_both = count == 2 and not afr.quorum_type and not is_stacked  # rule P9
+    # Rule M7: nothing above a site can see that its only online replica is stale.
+    kind = afr.quorum_type or ("auto" if may_guard or count > 2 else "none")
+    quorum = Quorum(count, count) if needs_both else quorum_of(kind, afr.quorum_count, count)
     is_guarded = may_guard and quorum.overlaps
     return MirrorMode(
         choice,
@@ -124,6 +133,7 @@ def mode_of(afr: AfrOptions, obstacle: Obstacle | None, is_stacked: bool) -> Mir
         strict_reads=is_guarded if afr.strict_reads is None else afr.strict_reads,
         laggard_timeout=afr.laggard_timeout or 0.0,
         quorum=quorum,
+        needs_both=needs_both,
     )
 
 
@@ -150,8 +160,10 @@ def option_conflicts(afr: AfrOptions, replicas: int) -> Iterator[tuple[str, str]
         has_arbiters = not afr.written_copies.everywhere
     majorities = _majority_of(replicas), _majority_of(len(written_children(afr)))
     has_other_count = afr.quorum_type == "fixed" and afr.quorum_count not in majorities
+    lets_first_decide = afr.quorum_type == "auto" and replicas == 2
     for key, is_set, reason in (
         ("quorum-type", afr.quorum_type == "none", "always uses a majority"),
+        ("quorum-type", lets_first_decide, "lets either replica of a pair serve alone"),
         ("quorum-count", has_other_count, "always uses a majority"),
         ("replicate", has_arbiters, "needs the data on every replica that votes"),
         ("arbiter-count", afr.arbiter_count, "needs the data on every replica that votes"),
@@ -169,8 +181,6 @@ def obstacle_of(afr: AfrOptions, replicas: Sequence[Translator]) -> Obstacle | N
     """Rule M1: return the first thing in the spec that keeps a mirror of these replicas from being strict."""
     if afr.pending_names:
         return Obstacle(Reason.GLUSTERD)
-    if len(replicas) < STRICT_REPLICAS_MIN:
-        return Obstacle(Reason.TOO_FEW)
     for node in filter(None, map(obstacle_in, replicas)):
         if isinstance(node, ModeUser):
             return Obstacle(Reason.INNER_MIRROR, node.name)
@@ -183,7 +193,8 @@ def may_be_flattened(site: AfrOptions) -> bool:
     is_built_in = type(site).__module__.startswith("volgraph.")  # a subclass may change any fop
     if not is_built_in or not site.children or site.pending_names or choice_of(site) is Choice.REFUSED:
         return False
-    return not any(option_conflicts(site, len(site.children)))
+    conflicts = {key for key, _ in option_conflicts(site, len(site.children))}
+    return not (conflicts - {"quorum-type"} if site.quorum_type == "auto" else conflicts)  # all leaves need a majority
 
 
 # --- what the bricks allow --------------------------------------------------------------------------------------------
@@ -208,7 +219,15 @@ def obstacle_on(afr: AfrOptions, roots: Mapping[int, Xdata]) -> Obstacle | None:
         is_overruled = 2 * len(against) >= count or bool(of_sites) or (bool(against) and len(roots) == count)
     if not is_overruled:
         return None
-    return Obstacle(Reason.FOREIGN, afr.children[min(foreign)].name) if foreign else Obstacle(Reason.STORED)
+    if foreign:
+        return Obstacle(Reason.FOREIGN, afr.children[min(foreign)].name)
+    return shared_with_glusterfs(afr, roots) or Obstacle(Reason.STORED)
+
+
+def shared_with_glusterfs(afr: Translator, roots: Mapping[int, Xdata]) -> Obstacle | None:
+    """Return an obstacle if a root has signs of GlusterFS, whose clients would ignore the strict protocol."""
+    shared = [child for child, root in roots.items() if any(key in root for key in GLUSTERFS_KEYS)]
+    return Obstacle(Reason.GLUSTERFS, afr.children[min(shared)].name) if shared else None
 
 
 def _is_successor(afr: AfrOptions, marked: Xdata, roots: Mapping[int, Xdata]) -> bool:
@@ -248,14 +267,26 @@ def _belongs_to_site(afr: AfrOptions, root: Xdata, marker: ModeMarker | None) ->
 
 def is_downgrade(mode: MirrorMode) -> bool:
     """Return whether a mirror has weaker rules than a new one would have, although its spec does not ask for them."""
-    return mode.obstacle is not None and mode.obstacle.reason not in (Reason.TOO_FEW, Reason.GLUSTERD)
+    return mode.obstacle is not None and mode.obstacle.reason is not Reason.GLUSTERD
 
 
-def weakness(name: str, obstacle: Obstacle | None) -> Problem:
+def weakness(name: str, obstacle: Obstacle | None, needs_both: bool = False) -> Problem:
     """Return why a mirror is not strict, with the remedy. Without an obstacle, its spec has `strict-writes off`."""
     because, *remedies = _explanation(obstacle)
     fact = f"{name} follows the blame rules instead of the strict protocol, because {because}"
+    if needs_both:
+        fact += ", so it needs both replicas"
     return Problem(Code.WEAKER_RULES, name, fact, (*remedies,), Impact.NOTICE)
+
+
+def ways_to_fail_over(mode: MirrorMode) -> Sequence[Remedy]:
+    """Rule P9: return the remedies for a pair that `needs_both` replicas, the safe one first."""
+    price = "at the risk of stale reads and split-brain"
+    if mode.obstacle is not None and mode.obstacle.reason is Reason.GLUSTERD:
+        first = "to let the first brick serve alone, set quorum-type auto (in GlusterFS, cluster.quorum-type)"
+        return Remedy(first), Remedy(f"to let either serve alone, {price}, set it to none")
+    _, *strict = _explanation(mode.obstacle)
+    return *strict, Remedy(f"or, to let either replica serve alone {price}, add `option quorum-type none` to {SPEC}")
 
 
 def _explanation(obstacle: Obstacle | None) -> tuple[str, *tuple[Remedy, ...]]:
@@ -266,8 +297,6 @@ def _explanation(obstacle: Obstacle | None) -> tuple[str, *tuple[Remedy, ...]]:
         return "it has option strict-writes off", convert("remove that option, and ")
     subject = obstacle.subject
     match obstacle.reason:
-        case Reason.TOO_FEW:
-            return f"it has fewer than {STRICT_REPLICAS_MIN} replicas", convert("add a replica and accept it, and ")
         case Reason.GLUSTERD:
             return "it has option afr-pending-xattr, as a volume of GlusterFS does", Remedy("copy it to a new volume")
         case Reason.OPTION:
@@ -285,6 +314,9 @@ def _explanation(obstacle: Obstacle | None) -> tuple[str, *tuple[Remedy, ...]]:
             return "its bricks were stored under them", convert("")
         case Reason.FILES:
             return "its bricks already had files", convert("")
+        case Reason.GLUSTERFS:
+            insist = "only if GlusterFS will never use the bricks again, add `option strict-writes on`, and "
+            return f"GlusterFS has used the brick of {subject}", convert(insist)
         case Reason.FOREIGN:
             serve = "serve each leaf as a volgraph brick, list the leaves in this spec, and "
             return f"the server of {subject} exports no volgraph brick", convert(serve)

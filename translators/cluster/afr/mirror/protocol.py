@@ -40,6 +40,7 @@ from volgraph.graph.status import Problem
 from .fencing import Fencing
 from .heal.service import HealService
 from .replica_set import EagerLocks
+from .tiebreaker import Tiebreaker
 
 type TargetFop[T: (Loc, Fd), **P, R] = Callable[Concatenate[Any, Call, T, P], Awaitable[R]]
 """A method of `Translator` whose first argument after the call is the object that it applies to."""
@@ -108,6 +109,7 @@ class ReplicationProtocol(ABC):
     fops: ProtocolFops
     healer: HealService
     eager_locks: EagerLocks
+    tiebreaker = Tiebreaker()
 
     merges_disks: ClassVar[bool]
     """Whether an accepted disk keeps the files that only it has."""

@@ -11,7 +11,7 @@ from contextlib import aclosing
 from itertools import islice
 from typing import NamedTuple
 
-from volgraph.graph import ROOT_LOC, Answers, Call, Gfid, Loc, LookedUp, Outcome, Space, Translator, fail, wind
+from volgraph.graph import ROOT_LOC, Answers, Call, Gfid, Loc, LookedUp, Outcome, Space, Translator, wind
 from volgraph.graph.errors import ABSENT, DAMAGED, UNUSABLE
 from volgraph.graph.fanout import call_each
 from volgraph.graph.features import PathHint, lookup_path
@@ -77,7 +77,7 @@ async def query(
 
     With the ancestor chain `path_hint`, ESTALE may also mean that the chain does not lead to the object there.
     """
-    replicas = afr.replicas
+    replicas, epoch = afr.replicas, afr.replicas.epoch
     nodes = replicas.children_up() if on is None else [afr.children[replica] for replica in sorted(on)]
     answers = call_each(nodes, lookup_path, call, path_hint) if path_hint else wind(nodes, Translator.lookup, call, loc)
     if not afr.mode.laggard_timeout:
@@ -86,16 +86,9 @@ async def query(
         outcomes = await afr.fencing.gather(answers, replicas.known_readable(loc.gfid) or frozenset(replicas.up))
     else:
         outcomes = await afr.fencing.gather_all(answers)
-    if afr.wait_for_peer and on is None:
-        _discard_lone_reply(afr, outcomes)
+    if replicas.predates_permit(epoch):
+        return await query(afr, call, loc, None if on is None else map(replicas.index.__getitem__, nodes), path_hint)
     return Lookups({replicas.index[outcome.child]: outcome for outcome in outcomes})
-
-
-def _discard_lone_reply(afr: ReplicaSet, outcomes: Sequence[Outcome[LookedUp]]) -> None:
-    """Treat a replica that may not serve alone as unreachable if its peer was lost during the query."""
-    reached = [outcome for outcome in outcomes if outcome.errno != errno.ENOTCONN]
-    if len(reached) == 1 and afr.replicas.members[afr.replicas.index[reached[0].child]].needs_peer:
-        reached[0].value, reached[0].error = None, fail(errno.ENOTCONN, f"{reached[0].child.name} waits for its peer")
 
 
 def copies_of(keys: Keys, found: Mapping[int, LookedUp]) -> dict[int, Copy]:

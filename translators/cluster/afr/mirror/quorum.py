@@ -30,6 +30,8 @@ class Quorum:
     count: int
     tie_break: bool = False
     first: int = 0
+    survivor: int | None = None
+    """Rule P1: the replica of a strict pair that is a quorum by itself, while this client has a permit for it."""
 
     @property
     def overlaps(self) -> bool:
@@ -42,7 +44,7 @@ class Quorum:
         return self.count if self.count > 1 else None
 
     def met(self, present: Collection[int]) -> bool:
-        if len(present) >= self.count:
+        if len(present) >= self.count or self.survivor in present:
             return True
         return self.tie_break and 2 * len(present) == self.children and self.first in present
 
@@ -52,9 +54,7 @@ class Quorum:
 
 
 def quorum_of(kind: str, count: int, children: int) -> Quorum:
-    """Return the quorum for the options. `kind` is none, fixed, auto, or "" (auto for more than two children)."""
-    if kind == "":
-        kind = "auto" if children > 2 else "none"
+    """Return the quorum for the options. `kind` is none, fixed or auto."""
     if kind == "fixed":
         return Quorum(children, count)
     if kind == "auto":
@@ -71,7 +71,6 @@ def risks_of(quorum: Quorum) -> list[str]:
         f"a quorum of {quorum.count} of {quorum.children} replicas allows split-brain and stale reads if clients reach "
         f"different replicas; to prevent both, set quorum-type fixed and quorum-count {most}, which makes the volume "
         "unavailable with fewer replicas online"
-        + ("; with a third replica, one may be offline" if quorum.children == 2 else "")
     ]
 
 

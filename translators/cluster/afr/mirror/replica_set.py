@@ -34,6 +34,7 @@ from volgraph.translators.storage.drift import MirrorClients
 from .fencing import Fencing
 from .replicas import Clocks, OutdatedReplicas, Replicas, SuspectReplicas
 from .settings import AfrSettings
+from .tiebreaker import Tiebreaker
 
 # --- read replica selection -------------------------------------------------------------------------------------------
 
@@ -187,6 +188,7 @@ class ReplicaSet(AfrSettings):
     replicas: Replicas = attrs.field(init=False, repr=False)
     outdated: OutdatedReplicas = attrs.field(init=False, repr=False)
     fencing: Fencing = attrs.field(init=False, repr=False)
+    tiebreaker: Tiebreaker = attrs.field(init=False, factory=Tiebreaker, repr=False)
     suspects: SuspectReplicas = attrs.field(init=False, repr=False)
     clocks: Clocks = attrs.field(init=False, repr=False)
     choice: ReadChoice = attrs.field(init=False, repr=False)

@@ -236,6 +236,7 @@ class Replicas:
     """`members.resyncing`, likewise."""
     epoch: int = field(init=False, default=0)
     """The membership epoch, incremented when a child comes or goes. Cached object state is valid for one epoch."""
+    _permit_epoch: int = field(init=False, default=0)
     moment: int = field(init=False, default=0)
     """A sequence number of the changes that a replica missed or may have missed.
 
@@ -275,6 +276,15 @@ class Replicas:
     def all_online(self) -> bool:
         """Whether every child is online. Replicas that are missing from the spec do not count."""
         return len(self.up) == len(self.children)
+
+    def set_survivor(self, survivor: int | None) -> None:
+        self.quorum = attrs.evolve(self.quorum, survivor=survivor)
+        self.epoch += 1
+        self._permit_epoch = 0 if survivor is None else self.epoch
+
+    def predates_permit(self, epoch: int) -> bool:
+        """Rule P4: return whether the survivor may have been stale when it replied to a request of this epoch."""
+        return epoch < self._permit_epoch
 
     def in_order(self, children: Iterable[int]) -> list[int]:
         return sorted(children, key=self.order.index)

@@ -16,12 +16,10 @@ from volgraph.graph.options import options_of
 from volgraph.graph.status import Problem, one_line
 from volgraph.graph.status.problems import ExplainsRules
 from volgraph.translators.common.cluster import pattern_warning
-from volgraph.translators.common.incarnation import IncarnationSource
 from volgraph.translators.storage.strict_mode import ModeUser, obstacle_in
 
 from .changelog import is_ambiguous_name
 from .mode import (
-    STRICT_REPLICAS_MIN,
     Choice,
     MirrorMode,
     Obstacle,
@@ -37,18 +35,12 @@ from .mode import (
 )
 from .options import AfrOptions, ReplicaCounts, loses_journal, no_journal_warning
 from .policy import Policy
-from .quorum import Quorum, risks_of
+from .quorum import risks_of
 
 SERVER_EACH = "give each replica its own server, or a different volume of this server"
 ONE_MIRROR = "list all leaves in one strict mirror"
 IMPLIED = frozenset(("strict-writes", "strict-reads", "replicate", "quorum-type", "quorum-count"))
 """The options of a flattened site that every strict mirror fulfils."""
-
-
-def _has_one_server(child: Translator) -> bool:
-    leaf, *others = [node for node in children_first(child) if not node.below]
-    remote = find(leaf, Remote)
-    return not others and remote is not None and not remote.standbys and find(leaf, IncarnationSource) is not None
 
 
 def _nearest_mirrors(node: Translator) -> list[AfrSettings]:
@@ -124,7 +116,7 @@ class AfrSettings(AfrOptions, ModeUser, ExplainsRules):
         return is_strict == self.is_strict or self.mode.may_fall_back
 
     def weaker_rules(self) -> Problem | None:
-        return None if self.is_strict else weakness(self.name, self.mode.obstacle)
+        return None if self.is_strict else weakness(self.name, self.mode.obstacle, self.mode.needs_both)
 
     def downgrade(self) -> Problem | None:
         """Return `weaker_rules` if the spec does not ask for them, unless the mirror above reports the whole tree."""
@@ -175,12 +167,6 @@ class AfrSettings(AfrOptions, ModeUser, ExplainsRules):
     def _strict_problems(self) -> Iterator[tuple[str | None, str, str]]:
         """Yield what `strict-writes on` cannot work with: children and other options."""
         leaves = [leaf for child in self.children for leaf in _leaves_of(child)]
-        if len(leaves) < STRICT_REPLICAS_MIN:
-            problem = (
-                f"strict-writes needs at least {STRICT_REPLICAS_MIN} replicas, so that a majority survives an outage"
-            )
-            hint = "list all replicas; to have fewer, first set the option to off and run `volgraph convert`"
-            yield "strict-writes", problem, hint
         # A spec that is valid otherwise may still have sites, if one is exported or `afr-pending-xattr` names them.
         is_flat_otherwise = not any(map(obstacle_in, leaves)) and not any(option_conflicts(self, len(leaves)))
         for node in filter(None, map(obstacle_in, self.children if is_flat_otherwise else leaves)):
@@ -285,8 +271,3 @@ class AfrSettings(AfrOptions, ModeUser, ExplainsRules):
                 f"it lacks the guarantees of the strict mirrors below it ({names}), and can read stale data or lose"
                 f" writes; in a new volume, {ONE_MIRROR}"
             )
-
-    @property
-    def is_served_pair(self) -> bool:
-        """Whether `wait-for-peer` applies. A larger quorum needs no wait, and a local disk restarts with its client."""
-        return self.mode.quorum == Quorum(2, 1) and self.known_children and all(map(_has_one_server, self.children))

@@ -5,7 +5,7 @@ absent, so a damaged root never prevents a mirror from opening. The mode marker,
 (see `storage.strict_mode`).
 
 The key of a field is `trusted.afr.<afr>` followed by its suffix. All suffixes end in `.volgraph-id` or
-`.volgraph-milestone`, so that bricks do not mistake the values for changelog counters. Only the grant has another
+`.volgraph-milestone`, so that bricks do not mistake the values for changelog counters. Only `tiebreak` has another
 prefix.
 """
 
@@ -20,7 +20,6 @@ from attrs import field, frozen
 
 from volgraph.graph import ROOT_LOC, Call, Gfid, Translator, XattropKind, Xdata, host
 from volgraph.translators.common.cluster import Label, synced
-from volgraph.translators.common.incarnation import INCARNATION_BYTES
 from volgraph.translators.storage.changelog import AFR_PREFIX, GENERATION_SUFFIX, ID_SUFFIX
 from volgraph.translators.storage.changelog import ID_BYTES as ID_BYTES
 from volgraph.translators.storage.strict_mode import ModeMarker
@@ -305,45 +304,65 @@ class ResyncMarker:
         return self.is_outdated and self.sources == (name,)
 
 
-# --- grant ------------------------------------------------------------------------------------------------------------
+# --- tie-breaker ------------------------------------------------------------------------------------------------------
 
-GRANT_VERSION = 1
-_GRANT = struct.Struct(f">BB{ID_BYTES}s{INCARNATION_BYTES}s{INCARNATION_BYTES}s")
+TIEBREAK_VERSION = 1
+_TIEBREAK = struct.Struct(f">BBQ{ID_BYTES}s{ID_BYTES}s?")  # followed by the holder
+HOLDER_BYTES_MAX = 128
 
 
-class GrantKind(IntEnum):
+class TiebreakKind(IntEnum):
     PAIRED = 1
-    """Both replicas were in sync. The grant ends with this replica's incarnation."""
-    LAST = 2
-    """The peer went offline or missed a change. The grant outlasts restarts."""
-    FORCED = 3
-    """Like `LAST`, but decided by the operator."""
+    """The replica may serve alone once the ticket is spent on it."""
+    WANTED = 2
+    """Like `PAIRED`, and a client asks the ticket's host to do that."""
+    GRANTED = 3
+    FORCED = 4
+    """Like `GRANTED`, but decided by the operator."""
+    OVERRULED = 5
+    """It had a grant, and so had the other replica, which prevails."""
 
 
 @frozen
-class Grant:
-    """With `wait-for-peer`, a replica's permission to serve alone (see `membership.pair`)."""
+class Tiebreak:
+    """Whether a replica of a strict pair may serve alone (see `strict.tiebreaker`)."""
 
-    kind: GrantKind
-    disk: bytes
-    """The replica's UUID. The grant is void on any other disk."""
-    incarnation: bytes
-    peer_incarnation: bytes
-    """The incarnations when it was stored. In a `FORCED` grant the second is random, so that no two are equal."""
+    kind: TiebreakKind = TiebreakKind.PAIRED
+    number: int = 0
+    """The number of grants so far, including this one."""
+    disk: bytes = NO_ID
+    """The replica's UUID. The record is void on any other disk."""
+    ticket: bytes = NO_ID
+    is_durable: bool = False
+    """Whether the ticket is in a file, and not in the memory of a process."""
+    holder: str = ""
+    """The user and host that have the ticket. Only reports use it."""
 
     @property
-    def is_exclusive(self) -> bool:
-        return self.kind is not GrantKind.PAIRED
+    def is_granted(self) -> bool:
+        return self.kind in (TiebreakKind.GRANTED, TiebreakKind.FORCED)
+
+    @property
+    def is_decisive(self) -> bool:
+        """Whether admission depends on it."""
+        return self.is_granted or self.kind is TiebreakKind.OVERRULED
+
+    @property
+    def rank(self) -> tuple[int, int, bytes]:
+        """Rule P7: of two grants the forced one prevails, or else the later. All clients break a tie alike."""
+        return self.kind, self.number, self.disk
 
     @classmethod
-    def decode(cls, value: bytes) -> Grant | None:
-        if len(value) != _GRANT.size:
-            return None
-        version, kind, *ids = _GRANT.unpack(value)
-        return cls(GrantKind(kind), *ids) if version == GRANT_VERSION and kind in tuple(GrantKind) else None
+    def decode(cls, value: bytes) -> Tiebreak:
+        if len(value) < _TIEBREAK.size or value[0] != TIEBREAK_VERSION or value[1] not in TiebreakKind:
+            return cls()
+        _, kind, number, disk, ticket, is_durable = _TIEBREAK.unpack_from(value)
+        holder = value[_TIEBREAK.size :][:HOLDER_BYTES_MAX].decode(errors="replace")
+        return cls(TiebreakKind(kind), number % 2**63, disk, ticket, is_durable, holder)
 
     def encode(self) -> bytes:
-        return _GRANT.pack(GRANT_VERSION, self.kind, self.disk, self.incarnation, self.peer_incarnation)
+        fixed = _TIEBREAK.pack(TIEBREAK_VERSION, self.kind, self.number, self.disk, self.ticket, self.is_durable)
+        return fixed + self.holder.encode(errors="replace")[:HOLDER_BYTES_MAX]
 
 
 # --- heal history -----------------------------------------------------------------------------------------------------
@@ -436,7 +455,12 @@ class Superblock:
     """The `replicate` rules that were last applied to all files (see `ReplicaCounts.stamp`)."""
     leaves: Mapping[str, int] = field(factory=dict)
     """The number of replicas behind each protocol client whose server has several. Only `status` uses it."""
-    grant: Grant | None = None
+    tiebreak: Tiebreak = field(factory=Tiebreak)
+
+    @property
+    def own_tiebreak(self) -> Tiebreak:
+        """The record of the tie-breaker, unless it was stored for another disk."""
+        return self.tiebreak if self.identity and self.identity.own == self.tiebreak.disk else Tiebreak()
 
     def has_retired(self, disk: bytes) -> bool:
         """Return whether this replica knows that the disk with this UUID was replaced or removed."""
@@ -493,8 +517,8 @@ FIELDS = (
     Field("replica_rules", f".wanted{ID_SUFFIX}", _decode_rules, lambda rules: host.fsencode("\0".join(rules))),
     # Stored without `ID_SUFFIX`, so that it is never taken for the identity of another mirror.
     Field("leaves", f".leaves{GENERATION_SUFFIX}", _decode_leaves, _encode_leaves),
-    # A key with this prefix is never compared or healed. A probe gets it with the list of all xattrs.
-    Field("grant", "", Grant.decode, Grant.encode, prefix="trusted.glusterfs.volgraph-grant."),
+    # A key with this prefix is never compared or healed.
+    Field("tiebreak", "", Tiebreak.decode, Tiebreak.encode, probed=True, prefix="trusted.glusterfs.volgraph-tiebreak."),
 )
 PROBED = tuple(each.name for each in FIELDS if each.probed)
 _BY_NAME = {each.name: each for each in FIELDS}

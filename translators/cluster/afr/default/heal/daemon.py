@@ -166,7 +166,6 @@ class HealDaemon(HealService):
             self.heal_progress = None
         self.afr.outdated.healed(behind, report)
         await self.markers.end_if_resynced(being_filled, report, compared=full)
-        await self.afr.pair.update()
         self._set_trouble(f"failed: {results.fault}" if results.fault else "")
         if report.healed or full:
             marked = await self.marked() if report.split_brain else None

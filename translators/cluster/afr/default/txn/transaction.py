@@ -772,8 +772,6 @@ class Transaction:
         if to_blame:
             for gfid in self.gfids:
                 self.afr.replicas.missed(gfid, to_blame)
-            if len(children) == 1 and self.afr.pair.is_active:
-                children = yield from self._exclude_peer(min(children))
         if not to_blame or self._check_quorum(children):
             participants.confirm_blame(to_blame)
             if self.moved is not None:
@@ -781,14 +779,6 @@ class Transaction:
         else:
             self.set_outcome_unknown()  # the change succeeded, but fewer than a quorum stored the blame
             self.error = outcome_unknown(self.error or fail(errno.EIO))
-
-    def _exclude_peer(self, child: int) -> Phases[Collection[int]]:
-        """Apply `wait-for-peer` to the only replica that has a change. Return it if it may acknowledge that."""
-        answers = Answers[None]()
-        answers.expect(self.afr.children[child], self.afr.tasks.start(self.afr.pair.exclude_peer(child)))
-        outcomes = yield sent("post-op", answers)
-        self.drop(outcomes)
-        return [child] if outcomes[child].error is None else []
 
     def _forget_move(self, moved: Loc, children: Collection[int]) -> Phases[None]:
         """Clear the moved object's counter now that both directories record the rename. A healer does it on failure."""

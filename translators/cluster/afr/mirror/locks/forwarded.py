@@ -443,7 +443,7 @@ class CallerLocks:
 
     async def _hold(self, call: Call, lock: Lock, domain: str, wait: bool, waiter: Waiter) -> Granted:
         replicas = self._afr.replicas
-        if self._afr.fencing.fences:
+        if self._afr.fencing.fences or self._afr.fencing.deciding:
             with self.waiters.waiting(waiter, call, lock, domain):
                 await self._afr.fencing.until_quorum()
         if not replicas.quorum.met(replicas.up):
@@ -451,6 +451,7 @@ class CallerLocks:
         asking = self._acquisition(call, lock, domain, waiter)
         with self.waiters.waiting(waiter, call, lock, domain):
             await asking.acquire(wait)
+            await self._afr.fencing.until_decided()
             if not waiter.gave_up and replicas.quorum.met(asking.granted.on(replicas)):
                 try:
                     if not isinstance(lock.target, Fd):

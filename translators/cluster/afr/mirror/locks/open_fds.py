@@ -71,8 +71,8 @@ class OpenFd:
     """The membership epoch of the last attempt to reopen the fd."""
     reopening: ReplyFuture[None] | None = None
     """The reopen attempt in progress, if any."""
-    lost: bool = False
-    """Whether another client may hold a lock that was taken through this fd. Reads and writes then fail."""
+    lost: str = ""
+    """Why reads and writes fail, as when another client may hold a lock that was taken through this fd."""
     were_offline: Missing = frozenset()
     """The replicas that were offline at any time since the file was opened."""
     of_other_version: bool = False
@@ -247,12 +247,22 @@ class OpenFiles:
             why = "the file was in split-brain while it was open; reopen it, and if that fails"
             raise ReplicasDiffer(self._afr.name, why)
 
+    @property
+    def open_fds(self) -> Collection[Fd]:
+        return self._pinned.keys()
+
+    def lose(self, fd: Fd, why: str) -> None:
+        """Make an fd fail until it is closed."""
+        if (slot := fd.slots.get(self._afr)) is not None:
+            slot.lost = why
+            self._afr.graph.node_changed()  # the `with` block of a lock then tries the fd
+
     def refuse_lost(self, fd: Fd) -> None:
-        """Raise EBADFD if a lock taken through this fd was lost."""
+        """Raise EBADFD after `lose`."""
         afr = self._afr
         slot: OpenFd = fd.slots.get(afr, ANONYMOUS)
         if slot.lost:
-            raise fail(host.EBADFD, f"{afr.name}: a lock taken through this fd was lost; close and reopen the file")
+            raise fail(host.EBADFD, f"{afr.name}: {slot.lost}; close and reopen the file")
 
     async def usable(self, fd: Fd, access: int) -> None:
         """Prepare for a read or write: check the access mode and reopen the fd wherever it is missing."""

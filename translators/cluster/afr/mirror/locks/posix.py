@@ -256,6 +256,11 @@ class ApplicationLocks:
         for lock in self.held:
             self._dropped_by(lock, child)
 
+    def lose_unless_on(self, children: Collection[int]) -> None:
+        for lock in self.held:
+            if self.held.holds(lock) and not lock.on.issuperset(children):
+                self._lost(lock)
+
     def changed(self, child: int) -> None:
         """Recheck the locks on a child that is a cluster, below which a brick may have disconnected or returned."""
         for slot in self._users.values():
@@ -318,10 +323,7 @@ class ApplicationLocks:
         """Handle a lost lock: make its fd fail from now on, and release all locks held through that fd."""
         if self._closed:
             return
-        slot: OpenFd | None = lost.fd.slots.get(self._afr)
-        if slot is not None:
-            slot.lost = True
-            self._afr.graph.node_changed()  # the lock's `with` block then tries the fd
+        self._files.lose(lost.fd, "a lock taken through this fd was lost")
         for lock in self.held.released(lost.fd):
             self._afr.tasks.start(self._unlock(lock, lock.on | self._afr.replicas.up))
 

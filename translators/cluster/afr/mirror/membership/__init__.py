@@ -9,7 +9,6 @@ It drives the state machine in `mirror.members`.
     monitor        probes each child's superblock and applies that decision
     generations    generation numbers, which detect rolled-back replicas
     resync         the resync marker and the suspect flag
-    pair           `wait-for-peer`: which of two served replicas may serve alone
     last_use       when a replica was last in use
     clients        coordination with other clients of the same servers
     reconfigure    the shared steps of accepting and removing replicas

@@ -1,0 +1,59 @@
+"""The mirror's interface to the tie-breaker of a strict pair, which `strict.tiebreaker` implements."""
+
+from collections.abc import Collection, Mapping, Sequence
+
+from volgraph.graph.status import Code, Impact, Problem, Remedy
+
+from .members import Member
+
+
+class Tiebreaker:
+    """Decides whether one of two replicas is a quorum by itself. This base class is that of every other mirror."""
+
+    settled = True
+    """False from a change of the online replicas until its consequences are known."""
+
+    @property
+    def waiting(self) -> Member | None:
+        """The only usable replica, if it may not serve alone."""
+        return None
+
+    @property
+    def holder(self) -> str:
+        """The user and host that have the open ticket, or ""."""
+        return ""
+
+    def may_fail_over_to(self, replicas: Collection[int]) -> bool:
+        """Return whether these replicas, which are no quorum, may become one without the other."""
+        return False
+
+    def members_changed(self) -> None:
+        return
+
+    def close(self) -> None:
+        return
+
+    async def decide(self, errors: Mapping[int, OSError]) -> None:
+        """Continue without a replica that has failed with an error, if possible. Wait for the outcome."""
+
+    async def update(self) -> None:
+        """Act on the result of a heal now, since the process may be about to exit."""
+
+    async def force(self, replica: int) -> None:
+        """Let the replica that is `waiting` serve alone, on the operator's word."""
+        raise NotImplementedError
+
+    async def investigate(self) -> Sequence[Problem]:
+        """Return why the pair could not fail over now."""
+        return ()
+
+
+def waiting_for_peer(names: Sequence[str], replica: int) -> Problem:
+    name, peer = names[replica], names[1 - replica]
+    risk = f"changes that only {peer} has are given up; keep {peer} off until all clients reach {name}"
+    remedies = (
+        Remedy(f"bring {peer} back online; clients then continue by themselves"),
+        Remedy.run(f"only if you cannot wait, to let {name} serve alone ({risk})", "accept", name, "--anyway"),
+    )
+    fact = f"it waits for {peer}, which may have newer data"
+    return Problem(Code.WAITING_FOR_PEER, name, fact, remedies, Impact.QUARANTINED)
