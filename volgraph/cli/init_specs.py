@@ -297,7 +297,8 @@ class Specs:
         return self.main.add(comment, "trash", "features/trash", options, child)
 
     def _top_mirror(self, children: Sequence[str], name: str = "mirror", comment: str = MIRROR_COMMENT) -> str:
-        return self.main.add(comment, name, "cluster/afr", self.mirror_options, *children)
+        either_serves = {"quorum-type": "none"} if self.mirror_options == BLAME and len(children) == 2 else {}
+        return self.main.add(comment, name, "cluster/afr", {**self.mirror_options, **either_serves}, *children)
 
     def _pair(self, name: str, members: Sequence[Member]) -> str:
         """Add an inner mirror. Under the blame rules it runs on its first member's server, if that reaches the rest."""

@@ -48,6 +48,14 @@ async def status(servers, name="client"):
         return await Volume(graph).health()
 
 
+async def until_healthy(volume):
+    for _ in range(100):
+        if (await volume.health()).verdict == "healthy":
+            return
+        await anyio.sleep(0.2)
+    raise AssertionError(await volume.health())
+
+
 async def holder(volume):
     return (await volume.admin.status()).ticket_holder
 
@@ -219,8 +227,8 @@ async def test_grant_lasts_while_a_client_cannot_reach_the_other_replica(servers
 @pytest.mark.parametrize("order", ["abab", "aabb"])
 def test_file_lock_survives_failovers_in_turn(order):
     async def scenario(servers):
-        async with servers.opened() as rival, servers.opened("other") as volume:
-            async with volume.open("f", "r+b") as file, file.lock(), rival.open("f", "r+b") as rivals:
+        async with servers.opened() as rival, servers.opened("other") as volume, volume.open("f", "r+b") as file:
+            async with file.lock(), rival.open("f", "r+b") as rivals:
                 for name in order:
                     await servers.do(f"!{name}", 0.5)
                     await file.pwrite(name.encode(), 0)
@@ -228,8 +236,7 @@ def test_file_lock_survives_failovers_in_turn(order):
                         async with rivals.lock(wait=False):
                             pass
                     await servers.do(f"+{name}", 0)
-                    while (await rival.health()).verdict != "healthy":
-                        await anyio.sleep(0.2)
+                    await until_healthy(rival)
 
     simulate(scenario)
 
