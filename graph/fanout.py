@@ -10,7 +10,6 @@ from typing import Any, Concatenate
 from attrs import define
 
 from .errors import fail, with_errno
-from .features import Step
 from .runtime.futures import ReadyReply, ReplyFuture, all_settled
 from .runtime.tasks import started
 from .translator import Translator
@@ -196,59 +195,8 @@ def call_each[**P, R](
     return answers
 
 
-def wind_fast(children: Sequence[Translator], name: str, args: Sequence[Any]) -> list[Any] | Answers[Any]:
-    """Like `wind`, by fop name, but return a plain list of replies if every child succeeds synchronously."""
-    replies: list[Any] = []
-    for child in children:
-        try:
-            answer = getattr(child, name)(*args)
-        except Exception as error:
-            answers = _with_replies(children, replies)
-            answers.outcomes.append(Outcome(child))
-            answers._failed(answers.outcomes[-1], error)
-            break
-        if type(answer) is not ReadyReply:
-            answers = _with_replies(children, replies)
-            answers.expect(child, answer)
-            break
-        replies.append(answer.value)
-    else:
-        return replies
-    answers.wind(children[len(answers.outcomes) :], getattr(Translator, name), *args)
-    return answers
-
-
-def answers_of(children: Sequence[Translator], replies: list[Any] | Answers[Any]) -> Answers[Any]:
-    """Convert the result of `wind_fast` to `Answers`."""
-    return replies if isinstance(replies, Answers) else _with_replies(children, replies)
-
-
-def _with_replies(children: Sequence[Translator], replies: list[Any]) -> Answers[Any]:
-    """Return `Answers` in which the first children have given these replies."""
-    answers: Answers[Any] = Answers()
-    answers.outcomes += map(Outcome, children, replies, strict=False)
-    return answers
-
-
 async def fan_out[**P, R](
     children: Sequence[Translator], fop: Fop[P, R], *args: P.args, **kwargs: P.kwargs
 ) -> list[Outcome[R]]:
     """Call one fop on every child concurrently. Wait for all, and return the outcomes in the order of the children."""
     return await wind(children, fop, *args, **kwargs).all()
-
-
-# --- compound requests ------------------------------------------------------------------------------------------------
-
-
-class Chain(Answers[Any]):
-    """A substitute for `Answers` that collects the fops wound to it as steps of a compound request."""
-
-    __slots__ = ("steps",)
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.steps: list[Step] = []
-
-    def wind[**P, R](self, children: Sequence[Translator], fop: Fop[P, R], *args: P.args, **kwargs: P.kwargs) -> None:
-        assert not kwargs
-        self.steps.append((fop.__name__, args))

@@ -27,7 +27,6 @@ from volgraph.testing.sweeps.operations import APPEND, CREATE, MKDIR, WRITEV
 from volgraph.translators.cluster.afr.default import rules as verdict
 from volgraph.translators.cluster.afr.default.txn import change as change_module
 from volgraph.translators.cluster.afr.default.txn.change import Change
-from volgraph.translators.cluster.afr.default.txn.fast_paths import FastTransaction
 from volgraph.translators.cluster.afr.default.txn.participants import Participants
 from volgraph.translators.cluster.afr.default.txn.transaction import Transaction
 from volgraph.translators.cluster.afr.mirror.changelog import Keys, Kind, Update, packed
@@ -286,7 +285,7 @@ async def failed_write_after_blame_in_one_transaction() -> None:
 
 def skips_pre_op_unconditionally() -> AbstractContextManager[object]:
     return mock.patch.object(
-        FastTransaction,
+        Transaction,
         "_may_skip_pre_op",
         lambda self: self.kind is not Kind.DATA and self.afr.optimistic_change_log,
     )

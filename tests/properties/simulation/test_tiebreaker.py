@@ -228,7 +228,8 @@ async def test_grant_lasts_while_a_client_cannot_reach_the_other_replica(servers
 def test_file_lock_survives_failovers_in_turn(order):
     async def scenario(servers):
         async with servers.opened() as rival, servers.opened("other") as volume, volume.open("f", "r+b") as file:
-            async with file.lock(), rival.open("f", "r+b") as rivals:
+            rivals = await rival.open("f", "r+b")
+            async with rivals, file.lock():
                 for name in order:
                     await servers.do(f"!{name}", 0.5)
                     await file.pwrite(name.encode(), 0)

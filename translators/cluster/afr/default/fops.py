@@ -38,14 +38,13 @@ from volgraph.graph import (
     host,
 )
 from volgraph.graph.errors import ABSENT
-from volgraph.graph.fanout import answers_of, wind_fast
 from volgraph.graph.features import HintedLoc
 from volgraph.graph.xdata import CHECKED_CREATE_KEY, CONTENTS_KEY, DRIFT_KEY, FINAL_CTIME_KEY, SETTLE_KEY
 from volgraph.translators.common.cluster import DATABASE_LOGS
 from volgraph.translators.common.data_loss import reports_lost_entries
 from volgraph.translators.common.missed_changes import expected_by, expecting
 
-from ..mirror.changelog import NO_REPLICAS, Kind, without_own
+from ..mirror.changelog import Kind, without_own
 from ..mirror.listing import GLUSTERFS_OWN
 from ..mirror.locks.open_fds import NOT_FOR_CHILDREN, Missing, OpenFd, not_open
 from ..mirror.protocol import ProtocolFops, TargetFop
@@ -71,7 +70,7 @@ class DefaultFops(ProtocolFops):
     def __init__(self, afr: DefaultMirror, transactions: OpenTransactions) -> None:
         self._afr, self._transactions = afr, transactions
         self._data = DataWriter(afr, transactions)
-        self._entries = EntryWriter(afr, transactions, self._data.prelock_new_file)
+        self._entries = EntryWriter(afr, transactions)
 
     # --- directory entries -------------------------------------------------------------------------------------------
 
@@ -91,17 +90,12 @@ class DefaultFops(ProtocolFops):
     async def _create(self, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd) -> tuple[Made, Missing]:
         afr = self._afr
         args, call = (loc, flags & ~NOT_FOR_CHILDREN, mode, umask, fd), self._with_arbiter_xdata(call, loc.name)
-        attempted = self._entries.attempt((loc,), None, Translator.create, call, args)
-        if isinstance(attempted, Made):
-            fd.gfid = attempted.iatt.gfid
-            return attempted, NO_REPLICAS
-        done = await attempted
+        done = await self._entries.change((loc,), None, None, Translator.create, call, *args)
         for child in done.blame:  # the replica may have opened a different file
             afr.children[child].release(fd)
         made = self._entries.learn(done)
         if made.iatt.gfid == call.asked("gfid-req"):
             fd.gfid = made.iatt.gfid
-            self._transactions.adopt(fd)
             await self._check_new_log(call, loc, made, done.blame)
         else:
             made = await self._entries.reply_for_existing(call, done)
@@ -404,19 +398,12 @@ class DefaultFops(ProtocolFops):
         await afr.files.ensure_open(fd)
         await self._transactions.close_before_flush(fd.gfid)
         afr.application_locks.flushed(call, fd)
-        reply: Acknowledged
-        children = afr.replicas.children_up()
-        replies = wind_fast(children, "flush", (call, fd))
-        if type(replies) is list and afr.replicas.quorum.met(afr.replicas.up):
-            outcomes, reply = None, replies[0]
-        else:
-            outcomes = await afr.fencing.gather(answers_of(children, replies), frozenset(afr.replicas.up))
-        if not is_lazy and (afr.finishing or self._transactions.is_open(fd.gfid)):
+        outcomes = await afr.fencing.fan_out(Translator.flush, call, fd)
+        if afr.finishing or self._transactions.is_open(fd.gfid):
             await self._transactions.close(fd.gfid)
             await self._transactions.arrived()
-        if outcomes is not None:
-            note_failed_syncs(afr, outcomes)
-            reply = afr.replicas.quorum_reply(outcomes)
+        note_failed_syncs(afr, outcomes)
+        reply = afr.replicas.quorum_reply(outcomes)
         # With `quorum-wait`, an outage alone fails no close. The next fsync reports any write that was lost in it.
         self._transactions.raise_sync_error(fd.gfid, bool(afr.quorum_wait) and afr.replicas.unsynced.sees_all_losses)
         afr.files.refuse_lost(fd)

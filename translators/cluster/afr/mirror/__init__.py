@@ -13,6 +13,7 @@ Replicas:
     members        the record and the state machine of each replica
     replicas       the online replicas, cached object state, suspect replicas, clock skew
     fencing        fencing of stragglers
+    tiebreaker     the interface to the tie-breaker of a strict pair
     membership     which disks belong, and which of them may serve
     resizing       the states through which a strict mirror adds or removes a replica
     quorum         quorum and readable copies, as pure functions
@@ -30,7 +31,7 @@ Services:
     lock_types     inode, entry and fcntl locks
     locks          locks on all replicas, and open fds
     unsynced       writes that no fsync has covered, and whether they were lost
-    resolve        `Features`, and stat by path
+    features       the mirror's `Features`
     absence        lookups of free names under a directory's eager lock
     lazy_close     closes that do not wait for the unlock; batched releases
     heal           the heal service and its log, comparison and conflict copies

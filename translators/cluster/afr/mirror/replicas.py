@@ -12,6 +12,7 @@ import errno
 import itertools
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import product
+from stat import S_IFMT
 from typing import NamedTuple, Protocol
 
 import attrs
@@ -61,6 +62,13 @@ class Version(NamedTuple):
 
 def version_of(child: int, iatt: Iatt) -> Version:
     return Version(child, iatt.mtime_ns, iatt.size)
+
+
+def alike(one: Iatt, other: Iatt) -> bool:
+    """Return whether two copies are of one object, and agree in its type, its link count and a file's size."""
+    if one.gfid != other.gfid or S_IFMT(one.st.st_mode) != S_IFMT(other.st.st_mode):
+        return False
+    return one.is_dir or (one.nlink == other.nlink and (one.size == other.size or not one.is_file))
 
 
 @define

@@ -25,6 +25,7 @@ Modules, in reading order:
     healer           heals and scrubs of the volume
     conflict_record  the list of conflicts on each root
     conflicts        choosing a source where terms do not decide
+    tiebreaker       letting one replica of a pair serve alone
     reconfigure      replacing, adding and removing a replica
     protocol         the implementation of `ReplicationProtocol`
 """

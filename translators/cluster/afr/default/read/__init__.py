@@ -3,5 +3,4 @@
 - `inode_read`: reads from one good copy with failover, and implements `strict-reads`.
 - `lookup`: resolves a name to an object.
 - `readdir`: merges the listings of the replicas.
-- `fast_path`: shortcuts for lookups when all replicas agree.
 """

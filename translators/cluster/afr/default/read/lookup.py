@@ -65,7 +65,6 @@ from ..reconcile.databases import refuse_diverged_database
 from ..rules import later_than_accusers
 from ..state import DefaultMirror
 from ..tombstones import note_found_by_name, reject_if_removed
-from .fast_path import fast_enoent, fast_lookup
 from .inode_read import good_copies, may_be_undone, quorum_attributes
 lazy from ..reconcile.entry import Directory, Rule, Selection, is_provisional, select_versions
 lazy from ..reconcile.queries import OverBudget, Prober, read_entry, reader_view
@@ -472,11 +471,6 @@ async def lookup(
     epoch, moment = afr.replicas.epoch, afr.replicas.moment
     asked = _xdata_for_replicas(afr, call, loc)
     outcomes = await look(afr, call, loc, asked, path_hint)
-    reply = fast_lookup(afr, loc, epoch, moment, outcomes, voters)
-    if reply is not None:
-        return _merged(afr, reply, outcomes, voters) if asked else reply
-    if (absence := fast_enoent(outcomes, voters)) is not None:
-        raise absence
     replies = Replies(epoch, moment, outcomes)
     if not settled and not path_hint:
         replies = await _restore_moved_parent(afr, call, loc, asked, replies)

@@ -36,7 +36,7 @@ from volgraph.graph.replies import DIRECTORY, FILE
 from volgraph.translators.cluster.afr.mirror.changelog import Changelog, Journal, Kind
 from volgraph.translators.cluster.afr.mirror.listing import HIDDEN, PARKED_PREFIX, entries_of
 from volgraph.translators.cluster.afr.mirror.quorum import Copy
-from volgraph.translators.cluster.afr.mirror.resolve import alike
+from volgraph.translators.cluster.afr.mirror.replicas import alike
 
 from ..inspection import inspect, inspection_of
 from ..journal import blame_missing_entries, merged_journal

@@ -5,7 +5,6 @@ Modules:
     runner         runs the phases, and completes them if the caller is cancelled
     participants   the role of each replica in a transaction, with its invariants
     transaction    the five phases, in `Transaction.phases`; start here
-    fast_paths     compound calls, the optimistic changelog and deferred locking
     change         one fop within a transaction, and its verdict
     eager_lock     transactions that stay open for further changes
     inode_write    data writes, metadata changes and xattrops

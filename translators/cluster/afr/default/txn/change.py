@@ -1,7 +1,6 @@
 """A single change within a transaction: send the fop to all replicas, evaluate the replies and assign blame.
 
-A change succeeds if a quorum that includes a good replica applied it (see `judge`). `plain_reply` skips the evaluation
-for entry operations with unanimous replies.
+A change succeeds if a quorum that includes a good replica applied it (see `judge`).
 """
 
 import errno
@@ -19,7 +18,6 @@ from volgraph.graph import (
     Loc,
     Made,
     Outcome,
-    Removed,
     Renamed,
     Xdata,
     is_outcome_unknown,
@@ -34,7 +32,6 @@ from volgraph.translators.common.missed_changes import NOTHING, PreImage, PreIma
 
 from ..rules import fail_gfid_mismatches, fail_short_writes, judge, unanimous
 from ..state import DefaultMirror
-from .fast_paths import FastTransaction
 from .runner import Outcomes, Phase, Phases
 from .transaction import Stage, Transaction
 
@@ -45,7 +42,7 @@ DATA, _, ENTRY = Kind
 class Change[R]:
     """One fop in a transaction. Afterwards `error` is None on success, and `done_on` are the good replicas with it."""
 
-    transaction: FastTransaction
+    transaction: Transaction
     call: Call
     fop: Callable[..., Awaitable[R]]
     args: Sequence[Any]
@@ -138,10 +135,6 @@ class Change[R]:
             forbid_repeat()
         answers = self._answers = wind(nodes, self.fop, transaction.owned(self.call, self.asks), *self.args)
         return answers.flawless and self._done_everywhere(answers.outcomes)
-
-    def adopt_replies(self, epoch: int, answers: Answers[R]) -> None:
-        """Adopt the replies to a fop that the caller sent to every child itself, in place of `try_sync`."""
-        self.epoch, self._answers = epoch, answers
 
     def judged(self) -> Phases[None]:
         """Wait for the replies and evaluate them."""
@@ -306,57 +299,13 @@ async def run_single_change[R](change: Change[R]) -> Change[R]:
     in_flight = transaction.afr.protocol.in_flight
     in_flight.add(transaction.participants)
     try:
-        if transaction.afr.servers:
-            await transaction.run(_ending_in_background(change))
-        else:
-            await transaction.run(transaction.phases(Stage.LOCK, change.operate()))
+        await transaction.run(transaction.phases(Stage.LOCK, change.operate()))
     finally:
         transaction.steps.when_over(partial(in_flight.discard, transaction.participants))
     error = change.error or transaction.error
     if error is not None:
         raise error
     return change
-
-
-def _ending_in_background(change: Change[Any]) -> Phases[None]:
-    """Run a single change, and save its caller the last round trip if that cannot matter to it."""
-    if (yield from change.transaction.begin()):
-        yield from change.operate()
-        if change.transaction.ends_in_background:
-            change.transaction.new_runner().start(change.transaction.end())
-        else:
-            yield from change.transaction.end()
-
-
-# --- fast path for entry operations -----------------------------------------------------------------------------------
-# On local disks, nearly always every replica is good and replies immediately and identically. That leaves nothing to
-# evaluate.
-
-
-def plain_reply(transaction: Transaction, call: Call, epoch: int, replies: Sequence[Any]) -> Any | None:
-    """Choose the caller's reply from one per child, or return None if `Change` must evaluate them.
-
-    `epoch` is the membership epoch in which the fop was sent.
-    """
-    afr, everywhere, first = transaction.afr, transaction.participants.fully_good, replies[0]
-    replicas = afr.replicas
-    if type(first) is Removed:
-        chosen = afr.choice.of(everywhere, transaction.gfids[0]) if call.attributes else 0  # else all are identical
-        return without_pre_images(call, replies[chosen])
-    gfid = first.iatt.gfid
-    for reply in replies:
-        if reply.iatt.gfid != gfid:
-            return None
-    if type(first) is not Made:  # a replica that missed a write would report stale attributes after a rename
-        is_good = replicas.known_readable(gfid) == everywhere
-        return without_pre_images(call, replies[afr.read_child(everywhere, gfid)]) if is_good else None
-    if gfid != call.asked("gfid-req") or replicas.keys.arbiters or replicas.keys.requested_arbiters(call.xdata):
-        return None
-    state = replicas.inodes[gfid]
-    if state.changed_at > transaction.began:
-        return None
-    state.epoch, state.readable, state.inspected_at = epoch, everywhere, transaction.began
-    return replies[afr.choice.of(everywhere, gfid)]
 
 
 def without_pre_images[R](call: Call, reply: R) -> R:

@@ -38,9 +38,7 @@ from volgraph.graph import (
     is_outcome_unknown,
     outcome_unknown,
 )
-from volgraph.graph.attempt import forbid_repeat
 from volgraph.graph.errors import ABSENT
-from volgraph.graph.fanout import answers_of, wind_fast
 from volgraph.graph.xdata import CHECKED_CREATE_KEY, CONTENTS_KEY, PRE_IMAGE_KEY
 from volgraph.translators.cluster.afr.mirror.changelog import NO_REPLICAS, Keys, Kind
 from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
@@ -67,11 +65,10 @@ from ..read.inode_read import read
 from ..read.lookup import disagree, lookup
 from ..state import DefaultMirror
 from ..tombstones import require_existing
-from .change import Change, plain_reply, run_single_change, without_pre_images
+from .change import Change, run_single_change, without_pre_images
 from .eager_lock import Claim, OpenTransaction, OpenTransactions
-from .fast_paths import FastTransaction, may_use_compound
 from .runner import Outcomes, Phases
-from .transaction import InDoubt
+from .transaction import InDoubt, Transaction
 
 # --- protection of a file's last name on a replica that missed a hard link --------------------------------------------
 # Applications, including `mv` in a mount, may move a file by linking a new name and unlinking the old one. A full
@@ -128,8 +125,6 @@ class NameChange[R](Change[R]):
     touched: Sequence[Loc] = ()
     removed: Sequence[Gfid] = ()
     """The directory that the operation removes or replaces, if any."""
-    prelock_new_file: Callable[[Gfid], None] | None = None
-    """For a `create`: called with the new file's gfid once the fop has been sent."""
     release_removed: Callable[[], None] | None = field(init=False, default=None)
     """When removing a directory within an open transaction: releases the eager lock on the removed directory."""
     era: int = field(kw_only=True)
@@ -188,10 +183,7 @@ class NameChange[R](Change[R]):
             # a replica lacks the directory; a lookup will find out why
             self.error = fail(errno.EOPNOTSUPP, CHECKED_CREATE_KEY)
             return True
-        done = Change.try_sync(self)
-        if self.prelock_new_file is not None and (gfid := self.call.asked("gfid-req")) is not None:
-            self.prelock_new_file(Gfid(gfid))
-        return done
+        return Change.try_sync(self)
 
     def apply_to_stale(self, outcomes: Outcomes, stale_replicas: Sequence[int]) -> Phases[Outcomes]:
         """Repeat the good replicas' operation on the stale ones.
@@ -319,7 +311,7 @@ class NameChange[R](Change[R]):
 
 
 def _track_unsynced(
-    transaction: FastTransaction, call: Call, directories: Iterable[Gfid], era: int, done_on: frozenset[int]
+    transaction: Transaction, call: Call, directories: Iterable[Gfid], era: int, done_on: frozenset[int]
 ) -> None:
     """Track an entry operation. If all replicas are blamed, none is a holder, since each may lack an earlier one."""
     afr = transaction.afr
@@ -389,17 +381,13 @@ ALL_NAMES = EntryClaim([None])
 class EntryWriter:
     """Applies entry operations on all replicas of an afr."""
 
-    def __init__(
-        self, afr: DefaultMirror, transactions: OpenTransactions, prelock_new_file: Callable[[Gfid], None]
-    ) -> None:
+    def __init__(self, afr: DefaultMirror, transactions: OpenTransactions) -> None:
         self._afr = afr
         self._transactions = transactions
-        self._prelock_new_file = prelock_new_file
 
     async def make(self, loc: Loc, fop: Callable[..., Awaitable[Made]], call: Call, *args: Any) -> Made:
         """Create a new object at `loc`."""
-        done = self.attempt((loc,), None, fop, call, args)
-        return done if isinstance(done, Made) else self.learn(await done)
+        return self.learn(await self.change((loc,), None, None, fop, call, *args))
 
     async def link(self, call: Call, old: Loc, new: Loc) -> Made:
         afr = self._afr
@@ -422,8 +410,7 @@ class EntryWriter:
         ):
             request = EntryRequest(call, Translator.unlink, (loc, xflags), (loc,), expected)
             return (await self._change_unshared(request, without=losing)).reply
-        done = self.attempt((loc,), expected, Translator.unlink, call, (loc, xflags))
-        return done if isinstance(done, Removed) else (await done).reply
+        return (await self.change((loc,), None, expected, Translator.unlink, call, loc, xflags)).reply
 
     async def reply_for_existing[M: (Made, Renamed)](self, call: Call, done: Change[M]) -> M:
         """Return the reply about an existing object, with attributes from a replica that is good for that object.
@@ -441,48 +428,6 @@ class EntryWriter:
         except OSError:
             return done.reply  # the operation succeeded, and no better attributes are available
         return attrs.evolve(done.reply, iatt=found.iatt)
-
-    def attempt[R](
-        self,
-        touched: Sequence[Loc],
-        expected: bytes | None,
-        fop: Callable[..., Awaitable[R]],
-        call: Call,
-        args: Sequence[Any],
-    ) -> R | Awaitable[Change[R]]:
-        """Like `change`, for operations that remove no directory.
-
-        On the fast path the operation completes synchronously and its reply is returned. Otherwise the result is an
-        awaitable, which the caller must await immediately.
-        """
-        afr, directory = self._afr, touched[0].parent
-        shared = self._transactions.try_join_idle(directory) if touched[-1].parent == directory else None
-        if shared is None:
-            return self.change(touched, None, expected, fop, call, *args)
-        asks, epoch = None if expected is None else {PRE_IMAGE_KEY: expected}, afr.replicas.epoch
-        era = afr.replicas.unsynced.era
-        forbid_repeat()
-        replies = wind_fast(afr.children, fop.__name__, (shared.owned(call, asks), *args))
-        try:
-            reply: R | None = plain_reply(shared, call, epoch, replies) if type(replies) is list else None
-        except Exception:  # a bug: keep the dirty flags so that a healer compares the replicas
-            shared.set_outcome_unknown()
-            self._transactions.remove_user(shared)
-            raise
-        if reply is not None:
-            directories = changed_directories(fop.__name__, call, args)
-            _track_unsynced(shared, call, directories, era, shared.participants.fully_good)
-            self._transactions.remove_user(shared)
-            return reply
-        change = NameChange(shared, call, fop, args, fop in CREATING_FOPS, asks, touched, era=era)
-        change.adopt_replies(epoch, answers_of(afr.children, replies))
-        names = EntryClaim((touched[0].name, touched[-1].name))
-        shared.try_enter(names)
-        return self._finished(shared, names, change)
-
-    async def _finished[R](self, shared: OpenTransaction, names: EntryClaim, change: NameChange[R]) -> Change[R]:
-        await self._transactions.finish(shared, names, change)
-        return change.acknowledge()
 
     async def change[**P, R](
         self,
@@ -540,8 +485,7 @@ class EntryWriter:
                 await afr.protocol.repairs.settle_ancestors(gfid)
                 await afr.protocol.repairs.settle(gfid, b"")
 
-    def _new_change[R](self, transaction: FastTransaction, request: EntryRequest[R]) -> NameChange[R]:
-        prelocks = request.fop is Translator.create and self._afr.servers
+    def _new_change[R](self, transaction: Transaction, request: EntryRequest[R]) -> NameChange[R]:
         return NameChange(
             transaction,
             request.call,
@@ -551,7 +495,6 @@ class EntryWriter:
             asks=None if request.expected is None else {PRE_IMAGE_KEY: request.expected},
             touched=request.touched,
             removed=() if request.removed_directory is None else (request.removed_directory.gfid,),
-            prelock_new_file=self._prelock_new_file if prelocks else None,
             era=self._afr.replicas.unsynced.era,
         )
 
@@ -645,11 +588,10 @@ class EntryWriter:
         with self._transactions.released(() if len(locked) == 1 and removed_directory is None else locked):
             for gfid in locked:
                 await self._transactions.close(gfid)
-            if not may_use_compound(self._afr, directories):  # otherwise the pre-op reveals the good copies
-                await self._inspect_and_settle(call, touched)
+            await self._inspect_and_settle(call, touched)
             if removed_directory is not None:
                 await readable_for(self._afr, call, Loc(removed_directory.gfid))
-            transaction = FastTransaction(self._afr, Kind.ENTRY, locks, [*map(Loc, directories)], settled=settled)
+            transaction = Transaction(self._afr, Kind.ENTRY, locks, [*map(Loc, directories)], settled=settled)
             transaction.participants.live -= without
             change = self._new_change(transaction, request)
             with suppress(InDoubt):
@@ -670,7 +612,7 @@ class EntryWriter:
         rename if the name is taken.
         """
         afr, place = self._afr, Loc(NULL_GFID, new.parent, new.name)
-        are_good = self._transactions.holds_good_copies(new.parent) or may_use_compound(afr, (new.parent,))
+        are_good = self._transactions.holds_good_copies(new.parent)
         assume_target_absent = new.gfid == NULL_GFID and are_good and afr.children_check_expected
         replaced = None if assume_target_absent else await self.replaced(call, place)
         while True:
@@ -680,11 +622,8 @@ class EntryWriter:
             gone = NULL_GFID if replaced is None else replaced.gfid
             touched, expected = (old, new), expected_by(call) or expecting(gone, old.gfid)
             try:
-                if directory is None:
-                    done = self.attempt(touched, expected, Translator.rename, call, touched)
-                else:
-                    done = self.change(touched, directory, expected, Translator.rename, call, old, new)
-                return done if isinstance(done, Renamed) else await self.reply_for_existing(call, await done)
+                done = await self.change(touched, directory, expected, Translator.rename, call, old, new)
+                return await self.reply_for_existing(call, done)
             except OSError as error:
                 if not _is_stale(error):
                     raise

@@ -21,17 +21,16 @@ from typing import Any, Protocol
 
 from attrs import define, field
 
-from volgraph.graph import Answers, Call, Fd, Gfid, Loc, ReplyFuture, fail
+from volgraph.graph import Call, Fd, Gfid, Loc, ReplyFuture, fail
 from volgraph.graph.attempt import forbid_repeat
 from volgraph.translators.cluster.afr.mirror.changelog import Counters, one_change
-from volgraph.translators.cluster.afr.mirror.lock_types import InodeLock
 from volgraph.translators.cluster.afr.mirror.replica_set import OPEN_MAX, RENEWALS_MAX
 
 from ..inspection import readable_for
 from ..state import DefaultMirror
 from .change import Change
-from .fast_paths import FastTransaction, post_op_unlocked, pre_op_unlocked, take_lock
-from .runner import Phases, sent
+from .runner import Phases
+from .transaction import Transaction
 
 # --- the open transaction of one object -------------------------------------------------------------------------------
 
@@ -43,13 +42,11 @@ class Claim(Protocol):
 
 
 @define(eq=False, repr=False)
-class OpenTransaction(FastTransaction):
+class OpenTransaction(Transaction):
     """A transaction shared by several changes. Overlapping ones run in turn, so all replicas see the same order."""
 
     single: bool = field(kw_only=True, default=False)
     """Whether it serves only one change, whose caller waits for the transaction to end."""
-    prelocked: bool = field(kw_only=True, default=False)
-    """Whether the file is still being created and has no fd yet."""
     closing: bool = field(init=False, default=False)
     """Whether further changes are barred from joining."""
     opened_at: int = field(init=False, default=0)
@@ -73,9 +70,17 @@ class OpenTransaction(FastTransaction):
     def gfid(self) -> Gfid:
         return self.gfids[0]
 
-    def is_plain(self) -> bool:
-        """Return whether it `holds_good_copies`, is idle, and involves no server."""
-        return not self.users and not self.afr.servers and self.holds_good_copies()
+    @property
+    def ends_cleanly(self) -> bool:
+        """Whether ending needs only the post-op and unlock: all replicas agreed and no fsync is due.
+
+        Always false with `laggard-timeout`, because the caller must learn of a late reply.
+        """
+        participants = self.participants
+        everywhere = len(participants.live) == len(self.afr.replicas.keys.pending)
+        return everywhere and not (
+            self.outcome_unknown or participants.blamed or self.unstable or self.afr.mode.laggard_timeout
+        )
 
     def holds_good_copies(self) -> bool:
         """Return whether the transaction is open and every replica is participating and good."""
@@ -177,18 +182,6 @@ class OpenTransactions:
         if transaction is None or transaction.closing or not transaction.opened_at or transaction.lacks_current_quorum:
             return None
         if not transaction.try_enter(claim):
-            return None
-        transaction.users += 1
-        transaction.used = True
-        return transaction
-
-    def try_join_idle(self, gfid: Gfid) -> OpenTransaction | None:
-        """Join the object's transaction if it `is_plain`, else return None.
-
-        The change needs a claim only if it turns out to have to wait for a child.
-        """
-        transaction = self._by_gfid.get(gfid)
-        if transaction is None or not transaction.is_plain():
             return None
         transaction.users += 1
         transaction.used = True
@@ -315,47 +308,9 @@ class OpenTransactions:
 
     def _run_begin(self, transaction: OpenTransaction) -> Phases[None]:
         if (yield from transaction.begin()):
-            self._opened(transaction)
-
-    def _opened(self, transaction: OpenTransaction) -> None:
-        self._afr.replicas.moment += 1
-        transaction.opened_at = self._afr.replicas.moment
-        transaction.opened.resolve(None)
-
-    def may_open(self, gfid: Gfid) -> bool:
-        """Return whether the object has no transaction and a new one could stay open."""
-        return not (gfid in self._by_gfid or gfid in self._lock_wanted or self._eager_locks_disabled)
-
-    async def open_unlocked(self, transaction: OpenTransaction, claim: Claim) -> OpenTransaction:
-        """Begin a transaction with a deferred lock, and acquire `claim` in it."""
-        transaction.try_enter(claim)
-        if not pre_op_unlocked(transaction):
-            return await self._open(transaction)
-        self._by_gfid[transaction.gfids[0]] = transaction
-        transaction.users = 1
-        self._opened(transaction)
-        self._keep_open(transaction)
-        return transaction
-
-    def open_prelocked(self, transaction: OpenTransaction) -> None:
-        """Begin a transaction in the background for a file that a `create` is still making.
-
-        If a child refuses because it has a different file at that name, the transaction is discarded.
-        """
-        if transaction.gfid in self._by_gfid or self._eager_locks_disabled:
-            return  # a retried create, or the graph is stopping
-        self._by_gfid[transaction.gfid] = transaction
-        transaction.users = 1
-        transaction.new_runner().start(self._run_prelocked(transaction))
-
-    def _run_prelocked(self, transaction: OpenTransaction) -> Phases[None]:
-        if not (yield from transaction.begin_compound()):
-            self._over(transaction)
-            return
-        self._opened(transaction)
-        self.remove_user(transaction)
-        if not transaction.closing:
-            self._keep_open(transaction)
+            self._afr.replicas.moment += 1
+            transaction.opened_at = self._afr.replicas.moment
+            transaction.opened.resolve(None)
 
     def remove_user(self, transaction: OpenTransaction, closes: bool = False) -> None:
         """Remove one user. After the last, end the transaction unless it may stay open for more changes."""
@@ -415,15 +370,9 @@ class OpenTransactions:
 
         Open transactions end as soon as their current changes are done. Otherwise that work would wait for a contention
         notification, which not every child sends.
-
-        Any work that locks a file's data must use this context. A deferred lock is taken only here, so outside it that
-        work would get the lock in the middle of a write.
         """
         self._lock_wanted.update(gfids)
         for gfid in gfids:
-            transaction = self._by_gfid.get(gfid)
-            if transaction is not None and not transaction.locks:
-                take_lock(transaction)
             self.close_soon(gfid)
         try:
             yield
@@ -475,17 +424,7 @@ class OpenTransactions:
 
     def _end(self, transaction: OpenTransaction) -> None:
         self._idle.pop(transaction.gfid, None)
-        if transaction.locks or not transaction.ends_cleanly:
-            transaction.steps.start(self._run_end(transaction))
-        elif (answers := post_op_unlocked(transaction)) is None:
-            self._over(transaction)
-        else:
-            transaction.steps.start(self._run_post_op(transaction, answers))
-
-    def _run_post_op(self, transaction: OpenTransaction, answers: Answers[Any]) -> Phases[None]:
-        yield sent("post-op", answers)
-        transaction.pre_op_done = False
-        yield from self._run_end(transaction)
+        transaction.steps.start(self._run_end(transaction))
 
     def _run_end(self, transaction: OpenTransaction) -> Phases[None]:
         yield from transaction.end()
@@ -554,10 +493,7 @@ class OpenTransactions:
         return transaction.opened_at if transaction.holds_good_copies() else None
 
     def may_outlast_flush(self, fd: Fd) -> bool:
-        transaction = self.held_through(fd)
-        if transaction is None or transaction.users:
-            return False
-        return transaction.holds_good_copies() and transaction.ends_in_background
+        return False
 
     def has_dropped_replica(self, gfid: Gfid) -> bool:
         """Return whether the object's transaction has dropped an online replica, which refused an earlier change."""
@@ -597,15 +533,6 @@ class OpenTransactions:
             self.close_soon(gfid)
         for change in self._afr.protocol.in_flight:
             change.live.discard(child)
-
-    def adopt(self, fd: Fd) -> None:
-        """Switch a new file's transaction to the fd that `create` opened, so it can end even after an unlink."""
-        transaction = self._by_gfid.get(fd.gfid)
-        if transaction is not None and transaction.prelocked:
-            transaction.prelocked, transaction.marked = False, [fd]
-            for lock in transaction.locks:
-                assert isinstance(lock, InodeLock)
-                lock.target = fd
 
     def held_through(self, fd: Fd) -> OpenTransaction | None:
         """Return the transaction whose lock and pre-op went through this fd, if any."""

@@ -49,9 +49,8 @@ from ..rules import symmetric_error
 from ..state import DefaultMirror
 from .change import Change, run_single_change
 from .eager_lock import Claim, OpenTransaction, OpenTransactions
-from .fast_paths import FastTransaction, is_healthy, may_defer_lock, may_use_compound
 from .runner import Outcomes, Phases
-from .transaction import InDoubt
+from .transaction import InDoubt, Transaction
 
 log = get_logger("afr")
 
@@ -225,17 +224,6 @@ class DataWriter:
             await self._transactions.finish(transaction, WHOLE, change)
         return change
 
-    def prelock_new_file(self, gfid: Gfid) -> None:
-        """Send the lock and pre-op for the file `gfid` right behind the `create` that is making it.
-
-        Its first write then costs one round trip, like later ones.
-        """
-        afr, there = self._afr, Loc(gfid)
-        if afr.eager_lock and afr.post_op_delay and may_use_compound(afr, ()):
-            self._transactions.open_prelocked(
-                OpenTransaction(afr, Kind.DATA, [InodeLock.for_data(there)], [there], prelocked=True)
-            )
-
     async def _enter(self, call: Call, target: Loc | Fd, span: Span) -> OpenTransaction:
         """Join the file's transaction, or begin one.
 
@@ -251,10 +239,7 @@ class DataWriter:
         return await _settling(self._afr, target.gfid, partial(self._join_or_begin, call, target, span))
 
     async def _join_or_begin(self, call: Call, target: Loc | Fd, span: Span, settled: bool) -> OpenTransaction:
-        afr, transactions = self._afr, self._transactions
-        stays_open = afr.eager_lock and afr.post_op_delay and transactions.may_open(target.gfid)
-        if stays_open and not settled and isinstance(target, Fd) and may_defer_lock(afr, target):
-            return await transactions.open_unlocked(OpenTransaction(afr, Kind.DATA, (), [target]), span)
+        afr = self._afr
         excluded = await missed_unlink(self._afr, target)
 
         def begin() -> OpenTransaction:
@@ -354,7 +339,7 @@ async def _in_metadata_transaction[T: (Loc, Fd), R](
         if not afr.replicas.all_good(there.gfid):  # otherwise the pre-op reveals any news
             await readable_for(afr, call, there)
         excluded = await missed_unlink(afr, there)
-        transaction = FastTransaction(afr, Kind.METADATA, [InodeLock.for_metadata(there)], [there], settled=settled)
+        transaction = Transaction(afr, Kind.METADATA, [InodeLock.for_metadata(there)], [there], settled=settled)
         transaction.participants.live -= excluded
         change: Change[R] = (TimeChange if sets_time else Change)(
             transaction, call, fop, (there, *args), only_reads=only_reads
@@ -412,14 +397,15 @@ def _reads_counters(call: Call, values: Mapping[str, bytes]) -> bool:
 
 async def _may_skip_transaction(afr: DefaultMirror, call: Call, target: Loc | Fd) -> bool:
     replicas = afr.replicas
-    if not is_healthy(afr) or not afr.has_only_our_bricks:
+    is_complete = len(replicas.up) == len(replicas.keys.pending)
+    if not is_complete or afr.mode.laggard_timeout or not afr.has_only_our_bricks:
         return False
     slot = target.slots.get(afr) if isinstance(target, Fd) else None
     if slot is not None and (slot.missing or slot.lost):
         return False
     if not replicas.last_readable(target.gfid):
         await readable_for(afr, call, target)
-    return is_healthy(afr, [target.gfid])
+    return len(replicas.up) == len(replicas.keys.pending) and replicas.last_all_good(target.gfid)
 
 
 async def _change_flags(afr: DefaultMirror, call: Call, target: Loc | Fd, values: Mapping[str, bytes]) -> Xattrs:
@@ -439,7 +425,7 @@ async def _change_flags(afr: DefaultMirror, call: Call, target: Loc | Fd, values
         reply: Xattrs = outcomes[0].reply
         return reply
     # It builds on no earlier change. It is not `only_reads`, since it stores the blame for the flag.
-    transaction = FastTransaction(afr, Kind.METADATA, [InodeLock.for_metadata(target)], [target], settled=True)
+    transaction = Transaction(afr, Kind.METADATA, [InodeLock.for_metadata(target)], [target], settled=True)
     transaction.drop(dict(enumerate(outcomes)))
     change: Change[Xattrs] = Change(transaction, call, _fop(target), (target, ADD, _reading(values)))
     return (await run_single_change(change)).reply

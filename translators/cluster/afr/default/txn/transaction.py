@@ -1,7 +1,7 @@
 """The write transaction, which changes an object on all replicas.
 
 A transaction carries one `Change`, or several if it is an `OpenTransaction` on a file's data or a directory's entries.
-`Transaction.phases` runs its five phases, and `fast_paths` shortens them. Each is sent to all replicas concurrently:
+`Transaction.phases` runs its five phases. Each is sent to all replicas concurrently:
 
     phase      on disk afterwards
     lock       nothing
@@ -13,9 +13,8 @@ A transaction carries one `Change`, or several if it is an `OpenTransaction` on 
 The pre-op replies also show which replicas were already blamed; only the others are good. Overwritten data is fsynced
 before the post-op.
 
-The caller gets its reply after the unlock, or before the post-op if all replicas had the same result and accept
-compound calls. In an open transaction it gets the reply right after its change, so the blame is written then too.
-Either way, blame is on disk before the caller gets its reply.
+The caller gets its reply after the unlock. In an open transaction it gets the reply right after its change, so the
+blame is written then too. Either way, blame is on disk before the caller gets its reply.
 
 A replica whose reply is lost may or may not have applied the change. The other replicas decide:
 
@@ -185,7 +184,6 @@ class Transaction:
     afr: DefaultMirror
     kind: Kind
     locks: Sequence[Lock]
-    """The locks to hold. Empty while the lock is deferred."""
     marked: Sequence[Loc | Fd]
     """The objects that carry the changelog: the file, or the directories whose entries change."""
     uses_own_dirty: bool = field(kw_only=True, default=False)
@@ -236,7 +234,7 @@ class Transaction:
 
     def __attrs_post_init__(self) -> None:
         self.gfids = [target.gfid for target in self.marked]
-        self._renew_lock_owner()
+        self.call = Call(lk_owner=self.afr.replicas.new_lock_owner(), attributes=False)
         self.steps = self.new_runner()
         self.began = self.afr.replicas.moment
         live = set(self.afr.replicas.up)
@@ -247,10 +245,6 @@ class Transaction:
         self.participants = Participants(self.kind, self.afr.suspects, live, unblamed, good=good, fully_good=good)
         if len(self.locks) > 1:
             self.locks = sorted(self.locks, key=lambda lock: lock.order)
-
-    def _renew_lock_owner(self) -> None:
-        """Switch to a lock owner that no other transaction has used."""
-        self.call = Call(lk_owner=self.afr.replicas.new_lock_owner(), attributes=False)
 
     def new_runner(self) -> Steps:
         """Return a new runner for phases of this transaction."""
@@ -517,10 +511,13 @@ class Transaction:
 
     def _pre_op(self) -> Phases[bool]:
         """Set the dirty flag on each object and read the existing blame. Return whether the change may proceed."""
+        if self._may_skip_pre_op():
+            return True
         self.pre_op_done = True
         self._register_dirty()
         for number, target in enumerate(self.marked, 1):
-            answers = self._send_pre_op(target)
+            answers = Answers[Any]()
+            self.xattrop(answers, self.afr.fencing.unfenced(self.participants.live), target, Update(self.pre_op_values))
             outcomes = self.steps.by_child(answers.outcomes) if answers.flawless else (yield sent("pre-op", answers))
             if not answers.flawless:
                 self.drop(outcomes)
@@ -531,10 +528,15 @@ class Transaction:
                 return False
         return True
 
-    def _send_pre_op(self, target: Loc | Fd) -> Answers[Any]:
-        answers: Answers[Any] = Answers()
-        self.xattrop(answers, self.afr.fencing.unfenced(self.participants.live), target, Update(self.pre_op_values))
-        return answers
+    def _may_skip_pre_op(self) -> bool:
+        """Return whether `optimistic-change-log` lets this transaction skip the pre-op.
+
+        That applies to entry and metadata changes while all replicas participate and are known to be good.
+        """
+        live, replicas = self.participants.live, self.afr.replicas
+        if self.kind is Kind.DATA or not self.afr.optimistic_change_log or len(live) < len(replicas.keys.pending):
+            return False
+        return all(replicas.known_readable(gfid) == live for gfid in self.gfids)
 
     def _check_copies(self) -> Phases[bool]:
         """Act on the counters that the pre-op has found. Return whether the change may proceed."""
