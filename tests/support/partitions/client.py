@@ -26,7 +26,7 @@ import volgraph
 from tests.support.lock_free_reads import counting_lock_free_reads
 from tests.support.partitions.history import Recorder
 from tests.support.partitions.mounted import mounted_workloads
-from tests.support.partitions.replicas import active_replicas, all_replicas
+from tests.support.partitions.replicas import MIRROR, active_replicas
 from tests.support.partitions.workloads import INITIAL_FILES, RELAYED_REPEATS, Workloads
 from tests.support.waiting import HANG_SECONDS, until
 
@@ -38,7 +38,8 @@ USUAL_ERRNOS = errno.ENOTCONN, errno.EBADFD, errno.EEXIST, errno.ENOENT
 
 class Client:
     def __init__(self, vol, leaves, workloads, lock_free_reads):
-        self.replicas, self.slots = all_replicas(leaves), anyio.CapacityLimiter(TREE_STEPS_MAX if leaves else math.inf)
+        self.replicas = [child.name for child in vol.graph.node(MIRROR).children]
+        self.slots = anyio.CapacityLimiter(TREE_STEPS_MAX if leaves else math.inf)
         self.vol, self.workloads, self.lock_free_reads, self.running = vol, workloads, lock_free_reads, False
         self.busy = {}  # when each running step began
 

@@ -67,6 +67,7 @@ class Plan:
     planted_bug: str | None = None  # `module:function` of a context manager that patches each client process
     leaves: int = 0  # if set, the mirror is a tree with that many leaves at each site, which needs `strict_writes`
     ping_timeout: float | None = PING_TIMEOUT  # None leaves that and the lease at their defaults, as a deployment does
+    is_pair: bool = False  # see `pair.py`
 
     @property
     def seconds_max(self):
@@ -93,14 +94,16 @@ class Violation(AssertionError):
 
 def replica_ports(plan, endpoints):
     """Return the port of each replica. `endpoints` has a server or a link for each of the clients' servers."""
-    return {name: endpoints[server].port for server, names in replicas_by_server(plan.leaves).items() for name in names}
+    behind = replicas_by_server(plan.leaves)
+    return {name: endpoints[server].port for server in behind if server in endpoints for name in behind[server]}
 
 
 class ClientProcess:
     """A client and its links. Each start gives it a new `name`, for its history and its log."""
 
-    def __init__(self, plan, directory, label, links, options):
+    def __init__(self, plan, directory, label, links, options, environment=()):
         self.links, self._plan, self._directory = links, plan, directory
+        self._environment = {**os.environ, **dict(environment)}
         self._names = (f"{label}{number}" for number in itertools.count())
         self._spec = directory / f"{label}.vol"
         self._spec.write_text(mirror_spec(replica_ports(plan, links), *options, ping=plan.ping_timeout))
@@ -112,7 +115,8 @@ class ClientProcess:
         plan = json.dumps(attrs.asdict(self._plan))
         command = [sys.executable, "-m", "tests.support.partitions.client", self._spec, history, plan]
         with (self._directory / f"{self.name}.log").open("wb") as log:
-            self.process = start_python(command, bufsize=0, cwd=ROOT, stdin=subprocess.PIPE, stderr=log)
+            streams = {"stdin": subprocess.PIPE, "stderr": log}
+            self.process = start_python(command, bufsize=0, cwd=ROOT, env=self._environment, **streams)
 
     def kill(self):
         if self.process is not None:
