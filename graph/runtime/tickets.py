@@ -6,17 +6,20 @@ and copying one never is.
 
 import errno
 import os
+import sys
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 lazy import json
+lazy import msvcrt
 lazy import socket
 
 from .. import host
 from ..errors import fail
-from ..logs import get_logger, ignoring
+from ..logs import best_effort, get_logger, ignoring
 from . import local_files
 from .syscalls import Disk
 
@@ -95,7 +98,21 @@ def state_directory() -> Path:
 
 
 def _file_id(fd: int) -> str:
-    return Disk().file_id(fd) if host.IS_LINUX else f"{(status := os.fstat(fd)).st_dev}:{status.st_ino}"
+    if host.IS_LINUX:
+        return Disk().file_id(fd)
+    status = os.fstat(fd)  # its device number may change with a reboot
+    return f"{status.st_ino}:{getattr(status, 'st_birthtime', 0)}"
+
+
+@contextmanager
+def _renaming_alone() -> Iterator[None]:
+    """Windows renames an open handle, so two renames of one file could both succeed. This lock never waits."""
+    if sys.platform == "win32":
+        with (state_directory() / "tickets.lock").open("wb") as file:
+            msvcrt.locking(file.fileno(), msvcrt.LK_NBLCK, 1)
+            yield
+    else:
+        yield
 
 
 class TicketFiles(Tickets):
@@ -116,7 +133,8 @@ class TicketFiles(Tickets):
         created = [each for each in (directory, *directory.parents) if not each.exists()]
         directory.mkdir(0o700, parents=True, exist_ok=True)
         for path in _obsolete(self._subjects(), subject):
-            path.unlink(missing_ok=True)
+            with best_effort(log):  # on Windows, another process may be reading it
+                path.unlink()
         with (directory / ticket).open("x", encoding="ascii") as file:
             json.dump({"version": VERSION, "file": _file_id(file.fileno()), **subject._asdict()}, file)
             file.flush()
@@ -142,7 +160,7 @@ class TicketFiles(Tickets):
     def spend(self, ticket: str, choice: str) -> str | None:
         directory = self._directory
         if self.vote(ticket) == OPEN:
-            with ignoring(log, errno.ENOENT):  # another process was first
+            with ignoring(log, errno.ENOENT), _renaming_alone():  # another process may be first
                 (directory / ticket).rename(directory / f"{ticket}.{choice}")
         if vote := self.vote(ticket):  # the process that has renamed it may have died before its sync
             with (directory / f"{ticket}.{vote}").open("r+b") as file:
