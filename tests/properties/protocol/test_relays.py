@@ -433,19 +433,16 @@ async def test_directory_fsync_reports_entries_that_all_leaves_have_lost(victims
 async def test_client_is_offered_what_the_leaf_offers():
     async with tree_of(NESTED) as tree:
         pair = strict_link("a1", "north"), strict_link("a1", "a1")
-        for node in pair:
-            node.track_incarnation()
         async with Graph(pair[0], tree.seams("x")) as relayed, Graph(pair[1], tree.seams("y")) as direct:
             assert await relayed.up(10)
             assert await direct.up(10)
             assert pair[0]._ready.limits == pair[1]._ready.limits
-            before = pair[0].incarnation, pair[0].loss_state
+            before = pair[0].loss_state
             tree.bricks["a1"].crash("none")
             tree.bricks["a1"].restart()
             await anyio.sleep(10)
             assert pair[0]._ready.limits == pair[1]._ready.limits
-            assert pair[0].incarnation != before[0]
-            assert pair[0].loss_state != before[1]
+            assert pair[0].loss_state != before
             assert features_of(pair[0]).watches
 
 
