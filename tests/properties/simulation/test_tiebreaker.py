@@ -404,6 +404,28 @@ async def test_forced_grant_resumes_clients_and_quarantines_the_other_history(se
     assert await servers.read() == b"on b"
 
 
+@pytest.mark.parametrize(("first", "second"), ["ab", "ba"])
+def test_later_of_two_forced_grants_prevails_and_the_loser_can_be_forced_again(first, second):
+    async def force(servers, name, data):
+        async with servers.opened("other") as volume:
+            await volume.admin.accept(name, anyway=True)
+            assert await volume.read_bytes("f") == data
+            await put(volume, f"on {name}".encode())
+
+    async def scenario(servers):
+        await servers.do(f"-{second}")
+        await force(servers, first, b"old")
+        await servers.do(f"-{first} +{second}")
+        await force(servers, second, b"old")
+        await servers.do(f"+{first}")
+        assert await servers.read() == f"on {second}".encode()
+        await servers.do(f"-{second}")
+        assert await servers.read() is None
+        await force(servers, first, f"on {first}".encode())
+
+    simulate(scenario)
+
+
 @simulated
 async def test_ticket_is_void_once_the_other_replica_has_met_a_forced_grant(servers):
     await servers.do("-b")

@@ -307,7 +307,7 @@ class ResyncMarker:
 # --- tie-breaker ------------------------------------------------------------------------------------------------------
 
 TIEBREAK_VERSION = 1
-_TIEBREAK = struct.Struct(f">BBQ{ID_BYTES}s{ID_BYTES}s?")  # followed by the holder
+_TIEBREAK = struct.Struct(f">BBQ{ID_BYTES}s{ID_BYTES}s?Q")  # followed by the holder
 HOLDER_BYTES_MAX = 128
 
 
@@ -337,6 +337,8 @@ class Tiebreak:
     """Whether the ticket is in a file, and not in the memory of a process."""
     holder: str = ""
     """The user and host that have the ticket. Only reports use it."""
+    forced_ns: int = 0
+    """When the operator has forced the grant, by the clock of that command."""
 
     @property
     def is_granted(self) -> bool:
@@ -348,21 +350,21 @@ class Tiebreak:
         return self.is_granted or self.kind is TiebreakKind.OVERRULED
 
     @property
-    def rank(self) -> tuple[int, int, bytes]:
+    def rank(self) -> tuple[int, int, int, bytes]:
         """Rule P7: of two grants the forced one prevails, or else the later. All clients break a tie alike."""
-        return self.kind, self.number, self.disk
+        return self.kind, self.forced_ns, self.number, self.disk
 
     @classmethod
     def decode(cls, value: bytes) -> Tiebreak:
         if len(value) < _TIEBREAK.size or value[0] != TIEBREAK_VERSION or value[1] not in TiebreakKind:
             return cls()
-        _, kind, number, disk, ticket, is_durable = _TIEBREAK.unpack_from(value)
+        _, kind, number, disk, ticket, is_durable, forced_ns = _TIEBREAK.unpack_from(value)
         holder = value[_TIEBREAK.size :][:HOLDER_BYTES_MAX].decode(errors="replace")
-        return cls(TiebreakKind(kind), number % 2**63, disk, ticket, is_durable, holder)
+        return cls(TiebreakKind(kind), number % 2**63, disk, ticket, is_durable, holder, forced_ns)
 
     def encode(self) -> bytes:
-        fixed = _TIEBREAK.pack(TIEBREAK_VERSION, self.kind, self.number, self.disk, self.ticket, self.is_durable)
-        return fixed + self.holder.encode(errors="replace")[:HOLDER_BYTES_MAX]
+        fields = self.kind, self.number, self.disk, self.ticket, self.is_durable, self.forced_ns
+        return _TIEBREAK.pack(TIEBREAK_VERSION, *fields) + self.holder.encode(errors="replace")[:HOLDER_BYTES_MAX]
 
 
 # --- heal history -----------------------------------------------------------------------------------------------------

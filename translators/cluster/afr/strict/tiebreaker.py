@@ -34,7 +34,7 @@ from ..mirror import superblock
 from ..mirror.assembly import Assembly
 from ..mirror.lock_types import InodeLock
 from ..mirror.locks.held import HeldLocks, held
-from ..mirror.members import Member
+from ..mirror.members import Member, Reject
 from ..mirror.query import query, unchecked_error
 from ..mirror.superblock import ID_BYTES, NO_ID, Tiebreak, TiebreakKind
 from ..mirror.tiebreaker import Tiebreaker
@@ -368,6 +368,8 @@ class TicketTiebreaker(Tiebreaker):
     @property
     def waiting(self) -> Member | None:
         filled = self._members.online - self._members.resyncing
+        if not self._members.admitted:  # rule P7: the replica that has prevailed may be lost too
+            filled = {*self._members.rejected_as(Reject.OVERRULED)}
         has_quorum = self._afr.replicas.quorum.met(self._members.online)
         is_refused = len(filled) == 1 and not has_quorum and self._afr.fencing.deciding is None
         return self._members[min(filled)] if is_refused else None
@@ -380,7 +382,9 @@ class TicketTiebreaker(Tiebreaker):
                 if afr.is_inner:  # only the mirror above can restore what is given up
                     await afr.suspects.report_to_mirror_above(locks, [replica])
                 log.info("%s: the operator lets %s serve alone", afr.name, self._members[replica].name)
-                await self._store(locks, replica, Tiebreak(TiebreakKind.FORCED, record.number + 1))
+                forced = Tiebreak(TiebreakKind.FORCED, record.number + 1, forced_ns=afr.seams.clock.time_ns())
+                await self._store(locks, replica, forced)
+        await afr.monitor.quiet()
         await self.update()
 
     async def _disown_peer(self, survivor: int) -> None:
