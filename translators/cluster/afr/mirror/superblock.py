@@ -345,9 +345,9 @@ class Tiebreak:
         return self.kind in (TiebreakKind.GRANTED, TiebreakKind.FORCED)
 
     @property
-    def is_decisive(self) -> bool:
-        """Whether admission depends on it."""
-        return self.is_granted or self.kind is TiebreakKind.OVERRULED
+    def claim(self) -> tuple[int, int, int, bytes] | None:
+        """The part that admission depends on."""
+        return self.rank if self.is_granted or self.kind is TiebreakKind.OVERRULED else None
 
     @property
     def rank(self) -> tuple[int, int, int, bytes]:

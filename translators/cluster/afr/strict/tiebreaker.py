@@ -13,7 +13,7 @@ Unless the operator forces a grant, these hold, so any two quorums that are in u
 import errno
 import math
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from typing import NamedTuple
 
 import attrs
@@ -107,8 +107,8 @@ class TicketTiebreaker(Tiebreaker):
         self._deadline = -math.inf
         """When calls stop waiting for a grant."""
         self._permit_changed_at = -math.inf
-        self._shared_lock: int | None = None
-        """The replica that may have this client's shared lock, with or without a permit."""
+        self._shared_locks: set[int] = set()
+        """The replicas that may have this client's shared lock. A fenced one may still grant it."""
         self._next_grant: int | None = None
         """Rule P8: the number of the only grant before which this client can have missed none."""
         self._older_fds: Collection[Fd] = ()
@@ -218,6 +218,7 @@ class TicketTiebreaker(Tiebreaker):
 
     async def _step(self) -> bool:
         """Return True if nothing is left to do until a replica fails, or another client acts."""
+        await self._unlock_unused()
         if self._survivor is not None:
             await self._disown_peer(self._survivor)
             if not self._may_release_permit:
@@ -416,11 +417,8 @@ class TicketTiebreaker(Tiebreaker):
         if self._is_dry_run:
             self._serve_alone(replica)
             return
-        if self._shared_lock != replica:
-            with best_effort(log):  # that replica's grant has ended, or was overruled
-                await self._unlock_shared()
         try:
-            self._shared_lock = replica
+            self._shared_locks.add(replica)
             await self._lock(replica, RECORD_DOMAIN, LockType.READ)
             root = (await self._read([replica])).get(replica)
             if root is None or not root.record.is_granted:
@@ -437,8 +435,8 @@ class TicketTiebreaker(Tiebreaker):
             self._expect(root.record.number)
             self._serve_alone(replica)
         finally:
-            if self._survivor is None and not self._is_closed:
-                await self._unlock_shared()
+            if not self._is_closed:
+                await self._unlock_unused()
 
     def _serve_alone(self, replica: int) -> None:
         self._set_survivor(replica)
@@ -472,16 +470,16 @@ class TicketTiebreaker(Tiebreaker):
     async def _release_permit(self) -> None:
         if self._survivor is not None and self._may_release_permit:
             self._set_survivor(None)
-        if self._survivor is None:
-            await self._unlock_shared()
+        await self._unlock_unused()
 
-    async def _unlock_shared(self) -> None:
-        """Rule P4: end all holds that rely on the permit, and only then unlock."""
-        replica = self._shared_lock
-        if replica is not None and self._members[replica].connected:  # otherwise the lock has ended with the connection
-            await self._holds.close_relying_on(replica)
-            await self._lock(replica, RECORD_DOMAIN, LockType.UNLOCK)
-        self._shared_lock = None
+    async def _unlock_unused(self) -> None:
+        """Rule P4: release each shared lock that is no permit, but first end all holds that have relied on it."""
+        for replica in sorted(self._shared_locks - {self._survivor}):
+            with best_effort(log):  # the next step tries again
+                if self._members[replica].connected:  # otherwise the lock has ended with the connection
+                    await self._holds.close_relying_on(replica)
+                    await self._lock(replica, RECORD_DOMAIN, LockType.UNLOCK)
+                self._shared_locks.remove(replica)
 
     # --- reports ------------------------------------------------------------------------------------------------------
 
@@ -560,6 +558,8 @@ class Custody:
         self._afr, self._lock = afr, lock
         self._held: dict[str, int] = {}
         """By domain, how often the first replica had disconnected when it granted the lock."""
+        self._unanswered: set[str] = set()
+        """The domains in which the outcome of the last request is unknown."""
         self._shares_host: bool | None = None
 
     async def update(self, roots: Roots) -> bool:
@@ -570,10 +570,8 @@ class Custody:
         if not self._shares_host:
             await self._take(THIRD_HOST_DOMAIN, LockType.READ)
         if self._shares_host and root.has_third_host:  # rule P2c: the loss of this host would take two votes
-            if self._holds(CUSTODY_DOMAIN):
-                await self._lock(self._first, CUSTODY_DOMAIN, LockType.UNLOCK)
-                del self._held[CUSTODY_DOMAIN]
-        elif not root.has_custodian:
+            await self._release(CUSTODY_DOMAIN)
+        elif not root.has_custodian or CUSTODY_DOMAIN in self._unanswered:
             await self._take(CUSTODY_DOMAIN, LockType.WRITE)
         return self._holds(CUSTODY_DOMAIN)
 
@@ -587,8 +585,17 @@ class Custody:
     async def _take(self, domain: str, kind: LockType) -> None:
         if not self._holds(domain):
             disconnections = self._afr.replicas.members[self._first].disconnections
-            await self._lock(self._first, domain, kind)
-            self._held[domain] = disconnections
+            self._unanswered.add(domain)
+            with suppress(BlockingIOError):  # another client was first
+                await self._lock(self._first, domain, kind)
+                self._held[domain] = disconnections
+            self._unanswered.remove(domain)
+
+    async def _release(self, domain: str) -> None:
+        if self._held.pop(domain, None) is not None or domain in self._unanswered:
+            self._unanswered.add(domain)
+            await self._lock(self._first, domain, LockType.UNLOCK)
+            self._unanswered.remove(domain)
 
     async def _shares_host_with_one_server(self) -> bool:
         servers = [brick for brick in map(endpoint_of, self._afr.children) if isinstance(brick, Remote)]
