@@ -1,4 +1,4 @@
-"""The volume behind the pytest fixture `mirror`: two in-memory replicas, either of which can be taken offline."""
+"""The volume behind the pytest fixture `mirror`: a strict pair in memory. Either replica can be taken offline."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -17,7 +17,7 @@ class Mirror(VolumeSync):
     """A volume like the one from `volgraph.open_sync`, with methods to take a replica offline and bring it back."""
 
     def lose(self, disk: str) -> None:
-        """Take the replica `disk` offline."""
+        """Take the replica `disk` offline. Calls then fail with ENOTCONN if the other one has not been healed."""
         self._portal.call(self._disk(disk).go_down)
 
     def find(self, disk: str) -> None:

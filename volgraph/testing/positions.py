@@ -85,7 +85,9 @@ def _mirror_of(replicas: Sequence[Translator]) -> Translator:
 
     The choice is explicit, so that the translator under test cannot change the rules of its position.
     """
-    return Afr("test-mirror", replicas, strict_writes=len(replicas) > len(REPLICAS))
+    if len(replicas) > len(REPLICAS):
+        return Afr("test-mirror", replicas, strict_writes=True)
+    return Afr("test-mirror", replicas, strict_writes=False, quorum_type="none")
 
 
 def _mirror(subject: Subject, names: Sequence[str], translated: Sequence[str] = ()) -> Translator:

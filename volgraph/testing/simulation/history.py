@@ -47,14 +47,14 @@ class Outage:
 def holds(tree: Tree, bricks: Collection[str]) -> bool:
     """Return whether these bricks are enough to hold everything that the tree guarantees to keep.
 
-    An afr without a quorum needs all its children. It stays available with any one of them, so the others may lack the
-    change.
+    An afr whose quorums do not overlap needs all its children: it stays available with those that lack the change. So
+    does a strict pair, because the ticket may be spent on either replica.
     """
     if tree.type == BRICK:
         return tree.name in bricks
     held = [number for number, child in enumerate(tree.children) if holds(child, bricks)]
-    if tree.type == AFR and tree.quorum == "auto":
-        return Majority(len(tree.children))(held)
+    if (quorum := tree._fixed_quorum) is not None and quorum.overlaps:
+        return quorum.met(held)
     return len(held) == len(tree.children) and (tree.namespace is None or holds(tree.namespace, bricks))
 
 

@@ -197,13 +197,19 @@ def _one_replica_each(rng: random.Random, tree: Tree, may_fail: bool = True) -> 
     """Yield servers whose joint failure costs each mirror at most one replica."""
     if tree.type == BRICK and may_fail:
         yield tree.name
-    # A pair has no quorum without its first replica.
-    spare = tree.children if may_fail else tree.children[1:] if tree.type == AFR else ()
+    spare = tree.children if may_fail else _spare_replicas(tree)
     victim = rng.choice(spare) if spare else None
     for child in tree.children:
         if child is victim and child.served:
             yield child.name
         yield from _one_replica_each(rng, child, child is victim)
+
+
+def _spare_replicas(tree: Tree) -> Sequence[Tree]:
+    """Return the replicas of an afr that may fail. Under the blame rules, a pair may need its first."""
+    if tree.type != AFR:
+        return ()
+    return tree.children if tree._has_tiebreaker else tree.children[1:]
 
 
 def _episode(rng: random.Random, kind: HostFault, tree: Tree, servers: Sequence[str], clients: int) -> Iterator[Fault]:
@@ -270,9 +276,7 @@ def _until(end: float, fault: Fault) -> tuple[Fault, Fault]:
 
 def _slow_healers(rng: random.Random, tree: Tree, servers: Sequence[str], clients: int) -> Iterator[Fault]:
     """Yield an outage of a served node, if there is one, and then of a brick. Their heals end in either order."""
-    # A pair has no quorum without its first replica.
-    spare = [child for node in tree.nodes() if node.type == AFR for child in node.children[1:]]
-    spare = [each for each in spare if each.name in servers]
+    spare = [each for node in tree.nodes() for each in _spare_replicas(node) if each.name in servers]
     inner, bricks = [each.name for each in spare if each.served], [each.name for each in spare if each.type == BRICK]
     releases = sorted((rng.uniform(BUSY_SECONDS, FAULT_SECONDS) for _ in OUTAGES), reverse=rng.random() < 0.25)
     holds_first_call = rng.random() < 0.6

@@ -106,7 +106,7 @@ def _update_paths(paths: set[bytes], do: Do, path: bytes, new: bytes) -> None:
 
 
 def draw_outages(seed: int, tree: Tree, interrupt: bool = True, periods: int = PERIODS) -> list[Fault]:
-    """Return rolling outages of a minority of the servers, which leave no time for a heal.
+    """Return rolling outages of a minority of the servers, or of one of a strict pair, with no time for a heal.
 
     With `interrupt`, further faults strike in the middle of the steps, and bricks lose power in a third of the plans.
     """
@@ -115,9 +115,10 @@ def draw_outages(seed: int, tree: Tree, interrupt: bool = True, periods: int = P
     faults: list[Fault] = []
     cut: set[tuple[str, int]] = set()
     killed: list[str] = []
+    tolerated = max((len(servers) - 1) // 2, any(each._has_tiebreaker for each in tree.nodes()))
 
     def minority() -> list[str]:
-        return rng.sample(servers, (len(servers) - 1) // 2 if rng.random() < 0.8 else 0)
+        return rng.sample(servers, tolerated if rng.random() < 0.8 else 0)
 
     for period in range(1, periods + 1):
         start = period * PERIOD_SECONDS

@@ -66,6 +66,7 @@ from .plan import (
     Step,
     Tree,
     Workload,
+    afr,
     build,
     draw_faults,
     draw_workload,
@@ -129,8 +130,8 @@ def check_simulation(
     With `linearizable`, three clients work on a whole directory tree, and outages follow each other without time for a
     heal. One sequential file system must explain all results. A mirror needs strict-writes and strict-reads to pass.
 
-    `progress` implies `linearizable`, and needs a tree with one mirror. A replica fails in the middle of calls while
-    another is stale. A call whose client reaches a majority must succeed, except in the cases that the guarantees list.
+    `progress` implies `linearizable`, and needs one mirror of three or more. A replica fails during calls while another
+    is stale. A call whose client reaches a majority must succeed, except in the cases that the guarantees list.
     """
     __tracebackhide__ = True
     search, stats = _options.search(examples, seed, replay), SimulationStats()
@@ -684,9 +685,9 @@ def tree_code(tree: Tree) -> str:
     words = [f'"{tree.name}"', *map(tree_code, tree.children)]
     if tree.namespace is not None:
         words.append(f"namespace={tree_code(tree.namespace)}")
-    defaults = attrs.fields_dict(Tree)
+    defaults = afr(tree.name, **dict(tree.options))
     options = ("quorum", "strict", "laggard_timeout", "replicate") if tree.type == AFR else ()
-    words += [f"{name}={value!r}" for name in options if (value := getattr(tree, name)) != defaults[name].default]
+    words += [f"{name}={value!r}" for name in options if (value := getattr(tree, name)) != getattr(defaults, name)]
     words += [f"{name}={value!r}" for name, value in tree.options]
     return f"{tree.type.rpartition('/')[2]}({', '.join(words)})"
 

@@ -12,6 +12,7 @@ from typing import Any
 
 from volgraph.graph import Graph, ParentUp, ReplyFuture, Seams, Translator, children_first
 from volgraph.graph.admin import Healable, SelfHealing, find_all, mirrors_in
+from volgraph.graph.graph import written_children
 from volgraph.graph.healing import HealReport, HealRequest
 from volgraph.graph.runtime.tasks import Tasks, has_event_loop
 from volgraph.translators.cluster.afr import Obstacle, Reason, with_modes
@@ -210,7 +211,8 @@ def validated_stack(replicate: Replicate, copies: int) -> Translator:
 def opt_out(top: Translator) -> list[str]:
     """Set `strict-writes off` on each mirror that would be strict or guarded without asking. Return their names.
 
-    Both modes need an event loop: the guarded rules heal in the middle of a call. The stack must not have started.
+    Both modes need an event loop: the guarded rules heal in the middle of a call. A pair without `quorum-type`
+    gets `none`, so that either replica serves alone, as in a strict one. The stack must not have started.
     """
     names, todo = list[str](), [top]
     while todo:
@@ -218,6 +220,8 @@ def opt_out(top: Translator) -> list[str]:
         mirror = with_modes([node]).get(node)
         if mirror is not None and (mirror.mode.may_fall_back or mirror.mode.is_guarded):
             mirror.strict_writes = False
+            if len(written_children(mirror)) == 2 and not mirror.quorum_type:
+                mirror.quorum_type = "none"
             mirror._use_blame_rules(Obstacle(Reason.STORED))
             names.append(node.name)
         todo += node.below

@@ -21,6 +21,9 @@ from typing import Protocol
 
 import attrs
 
+from volgraph.graph import Translator, children_first
+from volgraph.translators.cluster.afr import with_modes
+
 from .. import _options
 from .._common import CheckFailed, replay_call
 from ..replicators import AFR_INVARIANTS, Replicators, with_left_out
@@ -314,14 +317,15 @@ def check_faults(
     has the fewest faults. A replicator other than afr is judged only by what clients read.
 
     Strict and guarded mirrors need an event loop, which this check lacks. So a mirror without a protocol option runs
-    with `strict_writes=False`, and `left_out` reports that. `strict_writes=True` raises `ValueError`.
+    with `strict_writes=False`, a pair also with `quorum_type="none"`, and `left_out` reports that.
+    `strict_writes=True` raises `ValueError`.
 
     - `operation` is `WRITEV`, `APPEND` or `CREATE`. By default the first two run in turn.
     - `faults_max` limits the faults per schedule. None means no limit.
     - `examples` runs that many random schedules, selected by `seed`, instead of all.
     - `fates` lists the possible fates for each phase, the fault-free one first. It replaces all of the default ones.
-    - `quorum` must match the stack's own rule. The default is any child for two replicas, and a majority for more.
-      For a replicator other than afr, the default is to read from every subset of the bricks.
+    - `quorum` must match the stack's own rule. The default is any child for two replicas, both for a pair that needs
+      both, and a majority for more. For a replicator other than afr, it is to read from every subset of the bricks.
     - `invariants` names those to check. By default that is all that apply to the stack, except `monotonic-reads`, which
       needs `strict-reads`.
     """
@@ -334,7 +338,7 @@ def check_faults(
         change = WITH_SHORT_WRITES.get(change, change) if fates is None else change
         scope = _Scope.of(factory, change, copies, invariants, WITHOUT_STRICT_READS)
         usual = BLACK_BOX_FATES if scope.black_box else EVERYWHERE
-        run = partial(sweep, quorum=quorum, fates=usual if fates is None else fates)
+        run = partial(sweep, quorum=quorum or scope.quorum, fates=usual if fates is None else fates)
         return _checked(run, scope, faults_max, search, examples is not None, prefix)
 
     if search.replay.startswith(OF_APPEND) and operation in (None, APPEND):
@@ -367,7 +371,7 @@ def check_heal_faults(
     __tracebackhide__ = True
     scope = _Scope.of(factory, operation, copies, invariants, AFTER_HEAL)
     search = _options.search(1 if examples is None else examples, seed, replay)
-    return _checked(partial(sweep_heal, quorum=quorum), scope, faults_max, search, examples is not None)
+    return _checked(partial(sweep_heal, quorum=quorum or scope.quorum), scope, faults_max, search, examples is not None)
 
 
 @attrs.frozen
@@ -380,6 +384,8 @@ class _Scope:
     invariants: Collection[str]
     left_out: Mapping[str, str]
     black_box: bool
+    quorum: Quorum | None = None
+    """The stack's own rule, if that is not the usual one for its number of replicas."""
 
     @classmethod
     def of(
@@ -391,7 +397,8 @@ class _Scope:
         left_out = {"strict-and-guarded-rules": OPTED_OUT.format(", ".join(names))} if (names := opt_out(top)) else {}
         replicators = Replicators.of(top)
         if replicators.only_afr or set(named or ()).intersection(AFR_INVARIANTS):
-            return cls(factory, operation, copies, usual if named is None else named, left_out, black_box=False)
+            invariants, quorum = usual if named is None else named, _quorum_of_both(top) if copies == 2 else None
+            return cls(factory, operation, copies, invariants, left_out, black_box=False, quorum=quorum)
         wanted = dict.fromkeys(("acked-writes-kept", *usual) if named is None else named)
         left_out |= replicators.left_out(wanted)
         return cls(factory, operation, copies, [n for n in wanted if n not in left_out], left_out, black_box=True)
@@ -594,6 +601,12 @@ def _healing_fates(moment: Moment) -> Sequence[Fate]:
 
 def _without_errors(fates: Sequence[Fate]) -> Sequence[Fate]:
     return tuple(fate for fate in fates if fate.kind is not FateKind.ERROR)
+
+
+def _quorum_of_both(top: Translator) -> Quorum | None:
+    """Return the quorum of a pair that needs both replicas (rule P9), if the stack has one."""
+    modes = (mirror.mode for mirror in with_modes(children_first(top)).values())
+    return next((mode.quorum.met for mode in modes if mode.needs_both), None)
 
 
 def _usual_quorum(copies: int) -> Quorum:
