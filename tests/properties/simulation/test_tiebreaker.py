@@ -10,11 +10,12 @@ import pytest
 from tests.support.cases import soak_except
 from tests.support.simulation.pairs import SETTLE_SECONDS, put, random_orders, simulate
 from volgraph.admin.dry_run import as_dry_run
-from volgraph.graph import State, host
+from volgraph.graph import LockType, State, host
 from volgraph.graph.runtime.tickets import PROCESS_TICKETS
 from volgraph.graph.status.text import remedies_of
 from volgraph.testing.simulation.plan import Fault, Go
 from volgraph.translators.cluster.afr.mirror import superblock
+from volgraph.translators.cluster.afr.strict.tiebreaker import RECORD_DOMAIN, TicketTiebreaker
 from volgraph.translators.storage.memory import MemoryStore
 from volgraph.volume import Volume
 
@@ -222,6 +223,27 @@ async def test_grant_lasts_while_a_client_cannot_reach_the_other_replica(servers
         assert "no-failover" in await codes(volume)
         await put(late, b"new")
         assert await volume.read_bytes("f") == b"new"
+
+
+@simulated
+async def test_permit_that_a_fenced_replica_grants_late_is_released(servers):
+    lock, stalls = TicketTiebreaker._lock, [LockType.READ]
+
+    async def stall_at_first_permit(self, replica, domain, kind):
+        if domain == RECORD_DOMAIN and kind in stalls:
+            stalls.clear()
+            servers.network.partition("other", "a")
+        await lock(self, replica, domain, kind)
+
+    await leave_b_stale(servers)
+    await servers.do("+a")
+    with mock.patch.object(TicketTiebreaker, "_lock", stall_at_first_permit):
+        async with servers.opened("other", self_heal_daemon=False), servers.opened() as volume:
+            await volume.heal()
+            await anyio.sleep(4)
+            servers.network.mend()
+            await anyio.sleep(2 * SETTLE_SECONDS)
+            assert (stalls, servers.grants()) == ([], PAIRED)
 
 
 @pytest.mark.parametrize("order", ["abab", "aabb"])

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum, auto
 
+import attrs
 from attrs import frozen
 
 from volgraph.graph import State, Translator, Xdata, children_first
@@ -285,7 +286,8 @@ def ways_to_fail_over(mode: MirrorMode) -> Sequence[Remedy]:
     if mode.obstacle is not None and mode.obstacle.reason is Reason.GLUSTERD:
         first = "to let the first brick serve alone, set quorum-type auto (in GlusterFS, cluster.quorum-type)"
         return Remedy(first), Remedy(f"to let either serve alone, {price}, set it to none")
-    _, *strict = _explanation(mode.obstacle)
+    _, *remedies = _explanation(mode.obstacle)
+    strict = [attrs.evolve(each, purpose=f"once both are online, {each.purpose}") for each in remedies]
     return *strict, Remedy(f"or, to let either replica serve alone {price}, add `option quorum-type none` to {SPEC}")
 
 
