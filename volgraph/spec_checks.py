@@ -151,7 +151,8 @@ def nesting_warnings(graph: Graph, others: Iterable[Graph], name: str = "") -> I
         afr = with_modes([mirror]).get(mirror)
         if afr is not None and afr.is_strict:
             if obstacle := served_obstacle(afr, exports):
-                yield downgrade_warning(afr, obstacle, spec_words(graph, name))
+                exported = [each.node for child in afr.children for each in exports.get(endpoint_of(child), ())]
+                yield downgrade_warning(afr, obstacle, spec_words(graph, name), exported)
         elif below and (afr is None or not Forecast.of(afr, None, served).mode.is_guarded):
             names = ", ".join(node.name for node in below)
             yield (
@@ -160,9 +161,9 @@ def nesting_warnings(graph: Graph, others: Iterable[Graph], name: str = "") -> I
             )
 
 
-def downgrade_warning(mirror: Afr, obstacle: Obstacle, spec: SpecWords) -> str:
-    """Return the warning for a mirror whose spec is strict, and whose bricks cannot be."""
-    problem = weakness("it", obstacle)
+def downgrade_warning(mirror: Afr, obstacle: Obstacle, spec: SpecWords, served: Sequence[Translator] = ()) -> str:
+    """Return the warning for a mirror whose spec is strict, and whose bricks or `served` volumes cannot be."""
+    problem = weakness("it", obstacle, Forecast.of(mirror, obstacle, served).mode.needs_both)
     fact = problem.message
     if not mirror.mode.may_fall_back:
         fact = f"option strict-writes keeps it from opening; without that, {fact}"

@@ -89,7 +89,7 @@ class Admin(ABC):
 
         Raise EINVAL if no cluster has a child of this name, and ENOTEMPTY if the disk belongs to another mirror and
         `join` is not set to merge its files. Unless `anyway` is set, raise ENODATA if accepting it may lose data.
-        The name of a `features/follow` node accepts its emptied target.
+        A strict mirror merges nothing. The name of a `features/follow` node accepts its emptied target.
         """
 
     @abstractmethod

@@ -26,6 +26,7 @@ from volgraph.graph.status import Code, Remedy, refusal, remedies_of
 from volgraph.graph.status.diagnosis import quarantines, retried
 from volgraph.graph.status.probe import query
 from volgraph.graph.status.tree import nodes_of, with_served
+from volgraph.translators.storage.strict_mode import ModeUser
 
 from .health import on_server
 
@@ -105,6 +106,8 @@ async def accept(graph: Graph, name: str, join: bool = False, anyway: bool = Tru
         refuse_site(graph.nodes, name)
         await _refuse_if_behind_server(graph, name, "accept")
         raise _unknown(name, _children(graph))
+    if join:
+        _require_mergeable(graph.node(name))
     if not anyway:
         for cluster in parents:
             await _guard(
@@ -119,6 +122,20 @@ async def accept(graph: Graph, name: str, join: bool = False, anyway: bool = Tru
         for cluster in _former_parents(graph, name):
             await cluster.forget_member(name)
     return report
+
+
+def _require_mergeable(replica: Translator) -> None:
+    """Raise ENOTEMPTY if a strict mirror would overwrite a used disk whose files the operator expects to be merged."""
+    name = replica.name
+    for mirror in replica.parents:
+        problem = quarantines(mirror).get(name) if isinstance(mirror, ModeUser) and mirror.is_strict else None
+        if problem is not None and problem.code != Code.BLANK:
+            raise refusal(
+                errno.ENOTEMPTY,
+                f"{name} is not accepted: {mirror.name} is a strict mirror, which cannot merge its files",
+                Remedy(f"copy the files that you need from the directory of {name}"),
+                Remedy.run(f"only then, to overwrite {name}", "accept", name),
+            )
 
 
 def _former_parents(graph: Graph, name: str) -> list[Membership]:

@@ -260,7 +260,7 @@ class Import:
         ]
         if not label.is_pool:
             is_inner = any(not each.is_pool for each in above.values())
-            asked = self._specs.site_options if is_inner else self._specs.mirror_options
+            asked = self._specs.site_options if is_inner else self._specs.top_options(len(children))
             options = {**asked, **self._mirror_options(name, label, bricks)}
             return self._specs.main.add("", name, "cluster/afr", options, *children)
         if NAMESPACE_ID in groups:
@@ -277,7 +277,8 @@ class Import:
             return self._leaf(self._specs.namespace, "namespace")
         self._specs.namespaces = [brick.member.namespace for brick in first_disk]
         replicas = [self._leaf(member, member.name) for member in self._specs.namespaces]
-        return self._specs.main.add("", self._unique("namespace"), "cluster/afr", self._specs.mirror_options, *replicas)
+        options = self._specs.top_options(len(replicas))
+        return self._specs.main.add("", self._unique("namespace"), "cluster/afr", options, *replicas)
 
     def _mirror_options(self, name: str, label: Label, bricks: Sequence[Brick]) -> dict[str, str]:
         """Return the options that the bricks record. Their mode needs none, since a plain mirror opens in either."""

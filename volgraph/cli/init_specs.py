@@ -281,6 +281,11 @@ class Specs:
             return self.mirror(members)
         return self._top_mirror([self._pair(f"pair{n}", pair) for n, pair in enumerate(_pairs(members), 1)])
 
+    def top_options(self, replicas: int) -> Mapping[str, str]:
+        """Return the options of a mirror that is no site. As in GlusterFS, either replica of its pairs serves alone."""
+        is_glusterfs_pair = self.mirror_options == BLAME and replicas == 2
+        return BLAME | {"quorum-type": "none"} if is_glusterfs_pair else self.mirror_options
+
     @property
     def site_options(self) -> Mapping[str, str]:
         """The options of an inner mirror. Unless it opts out, the mirror above decides its rules."""
@@ -297,8 +302,7 @@ class Specs:
         return self.main.add(comment, "trash", "features/trash", options, child)
 
     def _top_mirror(self, children: Sequence[str], name: str = "mirror", comment: str = MIRROR_COMMENT) -> str:
-        either_serves = {"quorum-type": "none"} if self.mirror_options == BLAME and len(children) == 2 else {}
-        return self.main.add(comment, name, "cluster/afr", {**self.mirror_options, **either_serves}, *children)
+        return self.main.add(comment, name, "cluster/afr", self.top_options(len(children)), *children)
 
     def _pair(self, name: str, members: Sequence[Member]) -> str:
         """Add an inner mirror. Under the blame rules it runs on its first member's server, if that reaches the rest."""

@@ -121,7 +121,7 @@ class _Place(NamedTuple):
         host = re.sub(r":\d+$", "", address.lower())
         if not Member("/", host).is_loopback:
             return _Part(frozenset([_Unit(host, "server")]))
-        is_elsewhere = self.server and not Member("/", re.sub(r":\d+$", "", self.server.name)).is_loopback
+        is_elsewhere = self.server and not _is_loopback(self.server.name)
         return _Part(frozenset([self.server if self.server and is_elsewhere else _Unit(address.lower(), "server")]))
 
 
@@ -165,17 +165,32 @@ class _Model:
     def _mirror(self, afr: Afr, place: _Place, is_replica: bool) -> _Part:
         served = [each.node for child in afr.children for each in place.exports.get(endpoint_of(child), ())]
         forecast = Forecast.of(afr, self._stored.get(afr) or served_obstacle(afr, place.exports), served, is_replica)
-        if forecast.mode.may_fall_back and sites_of(afr) and afr not in self._stored:  # a stored tree has other quorums
+        stored_quorum_differs = forecast.mode.has_tiebreaker or bool(sites_of(afr))  # rules P9 and M9
+        if forecast.mode.may_fall_back and stored_quorum_differs and afr not in self._stored:
             self.conditions["its bricks are new or converted"] = None
         self.has_mirror = True
         self.may_be_stale |= forecast.may_read_stale
 
         parts = {child: self.part_of(child, place, is_replica=True) for child in forecast.replicas}
         replicas = [*parts.values()]
+        if forecast.mode.has_tiebreaker and place.server is None and _are_on_two_hosts(replicas):
+            self.conditions["its ticket is on a third host"] = None
         part = _Part.of([_Part.of(replicas, forecast.quorum), _any_of(replicas[: forecast.with_data])])
         if sites := with_modes(written_children(afr)):
             part.sites = {_Unit(site.name, "site"): _units_of(site, parts) for site in sites}
         return part
+
+
+def _are_on_two_hosts(pair: Sequence[_Part]) -> bool:
+    """Return whether two replicas have separate servers, either of which may be the host of the only client."""
+    units = [unit for replica in pair for unit in replica.units]
+    return len(set(units)) == len(units) and all(
+        unit.kind == "server" and not _is_loopback(unit.name) for unit in units
+    )
+
+
+def _is_loopback(address: str) -> bool:
+    return Member("/", re.sub(r":\d+$", "", address)).is_loopback
 
 
 def _units_of(node: Translator, parts: Mapping[Translator, _Part]) -> frozenset[_Unit]:

@@ -23,7 +23,7 @@ class Forecast:
     replicas: Sequence[Translator]
     """The leaves of a strict mirror. Otherwise the children as written."""
     quorum: Quorum
-    """Over `replicas`."""
+    """Over `replicas`. With a tie-breaker, it is the quorum after a failover."""
     with_data: int
     """How many of the first replicas hold the data of every file."""
 
@@ -33,13 +33,16 @@ class Forecast:
     ) -> Forecast:
         """`obstacle` is what its bricks are known to have, and `served` what its servers are known to export."""
         written = written_children(afr)
-        is_stacked = is_site or any(map(is_cluster, (*written, *served)))
+        is_stacked = is_site or afr._is_stacked or any(map(is_cluster, (*written, *served)))
         mode = mode_of(afr, afr.mode.obstacle or obstacle, is_stacked)
         replicas, quorum = afr.children if mode.is_strict else written, mode.quorum
         if replicas != afr.children:  # rule M9: a flattened tree falls back to its sites
             quorum = quorum_of(afr.quorum_type or "auto", afr.quorum_count, len(replicas))
+        elif mode.has_tiebreaker:  # rule P1
+            quorum = Quorum(len(replicas), 1)
         return cls(mode, replicas, quorum, min(afr.wanted_copies.numbers) - afr.arbiter_count)
 
     @property
     def may_read_stale(self) -> bool:
-        return not (self.mode.is_strict or (self.mode.is_guarded and self.mode.strict_reads))
+        mode = self.mode
+        return not (mode.is_strict or mode.needs_both or (mode.is_guarded and mode.strict_reads))
