@@ -20,6 +20,9 @@ def mirror_volfile(*directories, name="mirror", options=()):
     """Return the volfile of `disk_mirror`. `options` are lines of the afr, such as `"quorum-type auto"`."""
     if not any(option.startswith("strict-writes ") for option in options):
         options = [*options, "strict-writes off"]
+    has_quorum_type = any(option.startswith("quorum-type ") for option in options)
+    if len(directories) == 2 and "strict-writes off" in options and not has_quorum_type:
+        options = [*options, "quorum-type none"]
     lines = []
     for each in directories:
         lines += [f"volume {Path(each).name}", "  type storage/posix", f"  option directory {each}", "end-volume"]
