@@ -68,10 +68,10 @@ class Deployment:
 
 
 def with_options(volume: Volume, values: Mapping[str, str], without: re.Pattern[str] | None = None) -> Volume:
-    """Return the volume with these options set, and without those whose key matches `without`."""
+    """Return the volume with these options set, and without those that are "" or whose key matches `without`."""
     kept = [each for each in volume.options if not (without and without.fullmatch(each.key.text))]
     options = {each.key.text: each for each in kept} | {key: Option(Word(key), Word(values[key])) for key in values}
-    return attrs.evolve(volume, options=tuple(options.values()))
+    return attrs.evolve(volume, options=tuple(each for key, each in options.items() if values.get(key) != ""))
 
 
 def deploy(spec: Spec, types: Mapping[str, type[Translator]], allow: Collection[str], key_file: str) -> Deployment:

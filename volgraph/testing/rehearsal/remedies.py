@@ -22,7 +22,7 @@ from .stage import SAFETY, Column
 
 type Options = Mapping[str, str]
 type Changes = Mapping[str, Options]
-"""Options to set, by volume."""
+"""Options to set, by volume. An empty value removes one."""
 
 
 class Remedy(NamedTuple):
@@ -38,6 +38,15 @@ def _for_mirrors(options: Callable[[Afr], Options]) -> Callable[[Translator], Op
         return options(mirror) if mirror is not None and len(mirror.children) > 1 else {}
 
     return of_node
+
+
+@_for_mirrors
+def _strict_pair(afr: Afr) -> Options:
+    """For a pair whose quorum lets one replica serve alone under the blame rules. A strict one does that safely."""
+    written = [key for key in ("quorum-type", "quorum-count") if key in options_set(afr)]
+    is_blame_pair = len(afr.children) == 2 and not afr.is_strict
+    serves_alone = afr.mode.quorum.met([afr.mode.quorum.first])
+    return {"strict-writes": "on", **dict.fromkeys(written, "")} if is_blame_pair and written and serves_alone else {}
 
 
 @_for_mirrors
@@ -75,6 +84,7 @@ def _ping_timeout(node: Translator) -> Options:
 
 
 REMEDIES = (
+    Remedy([Column.WRITABLE, *SAFETY], _strict_pair),
     Remedy(SAFETY, _majority),
     Remedy([Column.STALE_READS], _strict_reads),
     Remedy([Column.WRITABLE, *SAFETY], _strict_writes),

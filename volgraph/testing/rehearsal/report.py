@@ -1,6 +1,7 @@
 """The results of a rehearsal, as data, text and JSON."""
 
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import starmap
 from typing import Any
 
 import attrs
@@ -9,11 +10,15 @@ from volgraph.volspec.errors import printable
 
 from ..simulation.consistency import Story
 from ..simulation.stage import GIVE_UP_SECONDS
-from .stage import SAFETY, Column
+from .stage import REFUSED, SAFETY, Column
 
 NO_PROOF = "Finding nothing is no proof."
 READABLE = "readable"
 COSTS = {READABLE: "more reads fail", "writable": "more writes fail", "stall": "calls stall"}
+NOT_SILENT = (
+    f"{REFUSED}: the only replica with a write was destroyed, and the mirror then refuses instead of serving old data;"
+    " to store every write twice, and never fail over, give a pair `quorum-type fixed` and `quorum-count 2`"
+)
 
 
 @attrs.define(eq=False)
@@ -25,7 +30,10 @@ class Finding:
     story: Story
     """The timeline of the first of them. Print it, or call its `svg()`."""
     remedy: Mapping[str, Mapping[str, str]] | None = None
-    """The options, by volume, with which a rerun of the row cleared it. Empty if none did; None if not searched."""
+    """The options, by volume, with which a rerun of the row cleared it. Empty if none did; None if not searched.
+
+    An empty value stands for the removal of that option.
+    """
     costs: Sequence[str] = ()
     """What the remedy made worse, in this row or in the row `fails`: `readable`, `writable` or `stall`."""
 
@@ -44,6 +52,11 @@ class Row:
     """The number of reads that returned an error, and so could not be stale."""
     findings: Mapping[str, Finding]
     """The bad cells, by column: `writable`, `stall`, `stale_reads`, `lost_writes` or `conflicts`."""
+    refused_writes: Finding | None = None
+    """The runs in which the only replica with a write was destroyed, and the mirror then refused to serve.
+
+    Unlike `lost_writes`, nobody reads old data until the operator gives the write up.
+    """
 
 
 @attrs.define(eq=False, repr=False)
@@ -65,8 +78,9 @@ class Rehearsal:
 
     def timelines(self, situation: str) -> str:
         """Return the timeline of each bad cell of a row."""
-        lines = list[str]()
-        for column, finding in self.rows[situation].findings.items():
+        lines, row = list[str](), self.rows[situation]
+        refused = {"refused_writes": row.refused_writes} if row.refused_writes else {}
+        for column, finding in {**row.findings, **refused}.items():
             lines += ["", f"{_label(column)}: {finding.cases[0]}", *str(finding.story).splitlines()]
             lines += [f"also when {case}" for case in finding.cases[1:]]
         return "\n".join(map(printable, lines[1:]))
@@ -94,6 +108,8 @@ class Rehearsal:
         return "\n".join(map(printable, lines))
 
     def _footer(self) -> Iterator[str]:
+        if any(_cells(row)[Column.LOST_WRITES] == REFUSED for row in self.rows.values()):
+            yield NOT_SILENT
         if any(column in row.findings for row in self.rows.values() for column in SAFETY):
             yield from (f"note: {text}" for text in self.weaker_rules)
         yield f"{self.runs} simulated runs, and {self.reruns} with other options. {NO_PROOF}"
@@ -109,8 +125,18 @@ def _cells(row: Row) -> dict[str, str]:
     return {
         Column.WRITABLE: {0: "yes", row.runs: "NO"}.get(refused, f"{row.runs - refused} of {row.runs}"),
         Column.STALL: f"{row.stall:.1f} s" if row.stall < GIVE_UP_SECONDS else f"over {GIVE_UP_SECONDS:g} s",
-        **{column: "FOUND" if column in row.findings else "none" for column in SAFETY},
+        **{column: _safety_cell(row, column) for column in SAFETY},
     }
+
+
+def _safety_cell(row: Row, column: Column) -> str:
+    if column in row.findings:
+        return "FOUND"
+    return REFUSED if column is Column.LOST_WRITES and row.refused_writes else "none"
+
+
+def _edit(key: str, value: str) -> str:
+    return f"`option {key} {value}`" if value else f"no `option {key}`"
 
 
 def _advice(finding: Finding) -> str:
@@ -118,7 +144,7 @@ def _advice(finding: Finding) -> str:
         return "no option was found that clears this"
     volumes = dict[str, list[str]]()
     for name, options in finding.remedy.items():
-        volumes.setdefault(" and ".join(f"`option {key} {options[key]}`" for key in options), []).append(name)
+        volumes.setdefault(" and ".join(starmap(_edit, options.items())), []).append(name)
     parts = ["cleared by " + " with ".join(f"{options} in {', '.join(names)}" for options, names in volumes.items())]
     if finding.costs:
         parts.append("then " + " and ".join(COSTS[cost] for cost in finding.costs))
@@ -136,6 +162,7 @@ def _row_json(row: Row) -> dict[str, Any]:
         "failed_reads": row.failed_reads,
         "stall": round(row.stall, 3),
         **{column.value: column in row.findings for column in SAFETY},
+        "refused_writes": row.refused_writes is not None,
         "findings": {
             column: {"cases": each.cases, "timeline": str(each.story), "remedy": each.remedy, "costs": list(each.costs)}
             for column, each in row.findings.items()

@@ -139,7 +139,10 @@ class _Search:
             if bad := [run for run in (slowest_first if column is Column.STALL else runs) if column in run.findings]:
                 findings[column.value] = Finding([run.case.title for run in bad], bad[0].findings[column])
         stall, failed_reads = slowest_first[0].stall, sum(run.failed_reads for run in runs)
-        return Row(SITUATIONS[name].title, len(runs), len(self._cases[name]), stall, failed_reads, findings)
+        row = Row(SITUATIONS[name].title, len(runs), len(self._cases[name]), stall, failed_reads, findings)
+        if refused := [(run.case.title, run.refused_write) for run in runs if run.refused_write]:
+            row.refused_writes = Finding([title for title, _ in refused], refused[0][1])
+        return row
 
     # --- remedies -----------------------------------------------------------------------------------------------------
 

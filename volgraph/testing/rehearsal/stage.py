@@ -40,6 +40,7 @@ STALL_SECONDS = 5.0
 SYNC_SECONDS = 0.002
 """The duration of a local fsync, without which no fault could strike during a put."""
 READ_BYTES = 4096
+REFUSED = "refused"
 
 
 class Column(StrEnum):
@@ -193,6 +194,8 @@ class Run(NamedTuple):
     failed_reads: int
     unused: Collection[str]
     """The disks that hold no test file."""
+    refused_write: Story | None
+    """Set if a write is lost with the only replica that had it, and the others refuse to serve older data."""
 
 
 def perform(deployment: Deployment, case: Case, seed: int) -> Run:
@@ -223,7 +226,10 @@ def perform(deployment: Deployment, case: Case, seed: int) -> Run:
     paths = {f"/{done.key}" for done in played.done}
     unused = [name for name, host in stage.hosts.items() if paths.isdisjoint(dict(host.store.walk()))]
     failed_reads = sum(done.does == "get" and done.client != LAST and not done.acked for done in played.done)
-    return Run(case, _duration(slowest), findings, any(put.acked for put in _puts(played)), failed_reads, unused)
+    refused = (each for each in _unreadable(stage, played) if each.kind == REFUSED)
+    refused_write = next((Story(case.lines, played, *each) for each in refused), None)
+    has_written = any(put.acked for put in _puts(played))
+    return Run(case, _duration(slowest), findings, has_written, failed_reads, unused, refused_write)
 
 
 def _puts(played: Played) -> list[Done]:
@@ -249,8 +255,8 @@ def _judge(case: Case, stage: SpecStage, played: Played, slowest: Done) -> Itera
     last = [done for done in played.done if done.client == LAST]
     failed = [read for read in last if not read.acked]
     outdated = wrong([*puts, *(read for read in last if read.acked)], False, played.losses)
-    unreadable = next(_unreadable(stage, played, failed), None)
-    yield Column.LOST_WRITES, outdated or unreadable
+    unreadable = [*_unreadable(stage, played)]
+    yield Column.LOST_WRITES, outdated or next((each for each in unreadable if each.kind != REFUSED), None)
     lacks_source = stage.destroyed and unreadable  # the stale copies that remain may blame each other
     if stage.conflicts and not lacks_source:
         yield Column.CONFLICTS, Violation("conflict", "the replicas have conflicting versions of a file", failed)
@@ -262,18 +268,28 @@ def _refusal(case: Case, played: Played) -> Violation | None:
     written = {put.key for put in probes if put.acked}
     if refused := [put for put in probes if put.key not in written]:
         key, error = refused[0].key, refused[0].error or "no reply"
-        return Violation("refused", f"writing {key}, or syncing it or its directory, fails: {error}", refused)
+        return Violation(REFUSED, f"writing {key}, or syncing it or its directory, fails: {error}", refused)
     return None
 
 
-def _unreadable(stage: SpecStage, played: Played, failed: Sequence[Done]) -> Iterator[Violation]:
+def _unreadable(stage: SpecStage, played: Played) -> Iterator[Violation]:
     """Yield a violation for each failed last read that means a lost write.
 
     A conflict keeps both versions. A volume that is down for lack of a destroyed disk has lost only what no other has.
+    If a mirror is down because its remaining replicas lack the write, the kind is `REFUSED`: that loss is not silent.
     """
     acked = {put.key: put for put in _puts(played) if put.acked}
-    for read in failed:
+    for read in (done for done in played.done if done.client == LAST and not done.acked):
         if (put := acked.get(read.key)) is None or (stage.conflicts and not stage.destroyed and read.error == "EIO"):
             continue
-        if not (read.error == "ENOTCONN" and stage.destroyed and played.reached(put) - stage.destroyed):
-            yield Violation("lost", f"'put {put.value}' was acknowledged, but the last read is '{read}'", [put, read])
+        is_down, holders = read.error == "ENOTCONN" and stage.destroyed, played.reached(put)
+        if is_down and holders - stage.destroyed:
+            continue
+        kind = REFUSED if is_down and _has_surviving_peer(stage, holders) else "lost"
+        yield Violation(kind, f"'put {put.value}' was acknowledged, but the last read is '{read}'", [put, read])
+
+
+def _has_surviving_peer(stage: SpecStage, holders: set[str]) -> bool:
+    """Return whether these disks belong to a mirror of which another disk is intact."""
+    mirrors = ({disk for unit in units for disk in unit.disks} for units in stage.deployment.mirrors)
+    return bool(holders) and any(holders <= disks and disks - stage.destroyed for disks in mirrors)
