@@ -35,6 +35,11 @@ def is_strict(node: Translator) -> bool:
     return any(mirror.is_strict for mirror in with_modes([node]).values())
 
 
+def has_tiebreaker(node: Translator) -> bool:
+    """Return whether the node is a strict pair that fails over."""
+    return any(mirror.mode.has_tiebreaker for mirror in with_modes([node]).values())
+
+
 def is_guarded(node: Translator) -> bool:
     return any(mirror.mode.is_guarded for mirror in with_modes([node]).values())
 

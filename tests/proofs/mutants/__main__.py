@@ -30,6 +30,7 @@ from tests.proofs.mutants.marks import MARKS
 from tests.proofs.mutants.name_slices import NAME_SLICES
 from tests.proofs.mutants.offsite import OFFSITE
 from tests.proofs.mutants.out_of_band import OUT_OF_BAND_CHANGES
+from tests.proofs.mutants.pairs import PAIRS
 from tests.proofs.mutants.put import PUT
 from tests.proofs.mutants.reads import READS
 from tests.proofs.mutants.relays import RELAYS
@@ -66,6 +67,7 @@ MUTANTS = tuple(
             *SEVERAL_CLIENTS,
             *ARBITERS,
             *BATCHES,
+            *PAIRS,
             *PUT,
             *RELAYS,
             *RESIZING,

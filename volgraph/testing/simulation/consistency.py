@@ -9,7 +9,7 @@ import warnings
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import partial
-from itertools import chain, islice, starmap
+from itertools import chain, islice, permutations, starmap
 
 import anyio
 import attrs
@@ -29,6 +29,7 @@ from .scene import (
     LAST,
     OPERATIONS,
     UNDONE_BY,
+    UNLINKED,
     WRITEBACK,
     WRITES,
     Line,
@@ -192,6 +193,35 @@ def _quorum_scenes(copies: int, clients: int, kinds: Collection[HostFault]) -> I
                 yield f"{failed_put}; 4 {second} get x; 5 {second} loses {disk}; 6 {second} get x"
 
 
+def failover_scenes(first: str, second: str, reader: str) -> dict[str, str]:
+    """Return the scenes, by name, in which `second` misses a change of a pair, and is then the only replica left.
+
+    The writer stays until the end, because a strict pair has its ticket on the host of a running client.
+    """
+    reads = f"{{0}} {reader} get x; {{0}} one get x"
+    missed = f"0 one put x; 1 {second} dies; 2 one put x"
+    unhealed = f"{missed}; 3 {first} fails readdir; 3 {second} back"
+    key = f"{UNLINKED}x"
+    removed = f"0 one put {key}; 1 {second} fails writev; 2 one put {key}; 3 {second} well"
+    return {
+        "stale-returns-alone": f"{missed}; 3 {first} dies; 3 {second} back; {reads.format(10)}",
+        # Both replicas are online for a while, but no healer can list what is pending.
+        "unhealed-is-left": f"{unhealed}; 12 {first} dies; {reads.format(15)}",
+        # The pair is in sync again before the second failover, but no heal reaches a file without a name.
+        "removed-file-stays-open": f"{removed}; 15 {first} dies; 20 one get {key}",
+    }
+
+
+def _pair_scenes(cast: Cast) -> Iterator[str]:
+    """Yield the failover scenes that a stack of two disks can play, with each disk as the stale one."""
+    for first, second in permutations(cast.disks) if len(cast.disks) == 2 else ():
+        for scene in failover_scenes(first, second, cast.clients[:2][-1]).values():
+            lacks_fault = "fails" in scene and HostFault.FAILED_FOP not in cast.host_faults
+            lacks_files = UNLINKED in scene and not cast.has_directories
+            if not lacks_fault and not lacks_files:
+                yield scene
+
+
 def _race_scenes(copies: int, clients: int, tried: Callable[[Sequence[Line]], Story]) -> Iterator[str]:
     """Yield scenes in which a second put starts at each stage of a first, to expose a lost update of shared state.
 
@@ -334,7 +364,8 @@ def check_consistency(
 
     `replay` is one scene, such as `"0 one put x; 1 a power before fsync; 2 one remove x"`. The clients are `one` to
     `four`, and the disks `a`, `b` and so on; the reference of the checks lists their actions. At the end all faults but
-    `destroyed` are cleared, and a client named `last` reads every key.
+    `destroyed` are cleared, and a client named `last` reads every key. A key such as `unlinked/x` is a file that one
+    client removes and keeps open: it may fail, but must not return old data.
     """
     __tracebackhide__ = True
     subject = Subject.of(factory, store, copies, clients, host_faults)
@@ -416,6 +447,7 @@ class Subject:
             fixed_scenes(copies, clients, self.play),
             _failed_fop_scenes(copies, clients) if HostFault.FAILED_FOP in cast.host_faults else (),
             map(parse, _quorum_scenes(copies, clients, cast.host_faults)),
+            map(parse, _pair_scenes(cast)),
             map(parse, _race_scenes(copies, clients, self.play)),
         )
         yield from islice(fixed, search.examples // 2)  # even a short search tries random scenes
@@ -427,6 +459,8 @@ class Subject:
         optional = {line.does for line in scene if line.does in OPERATIONS} - {"put", "get"}
         if optional and (missing := optional.difference(self._methods())):
             raise ValueError(f"replay: the store cannot {min(missing)!r}, because it has no such method")
+        if self.store is not Files and any(line.what.startswith(UNLINKED) for line in scene):
+            raise ValueError(f"replay: a key in {UNLINKED} is a removed file, which a store of your own does not have")
         return scene
 
     def _methods(self) -> Collection[str]:

@@ -21,7 +21,7 @@ from volgraph.graph import FOPS, FopKind, Translator, children_first
 from volgraph.graph.graph import written_children
 
 from .._common import made_by
-from ..replicators import is_afr, is_guarded, is_strict
+from ..replicators import has_tiebreaker, is_afr, is_guarded, is_strict
 from .cluster import to_brick
 from .host_faults import SKEWS, HostFault, draw_host_scene
 from .scene import (
@@ -33,6 +33,7 @@ from .scene import (
     SHORT_FOPS,
     TRIGGERED,
     UNDONE_BY,
+    UNLINKED,
     WRITEBACK,
     WRITES,
     Line,
@@ -43,6 +44,7 @@ from .stage import Factory, Played
 
 CHANGES_MIN, CHANGES_MAX = 8, 80
 BURST_MAX = 40
+CHURN_TURNS = 6
 RECONNECT_SECONDS = 4.5
 TIMEOUT_SECONDS = 50.0
 """Long enough for a silent connection to time out, or for a heal."""
@@ -67,6 +69,7 @@ class Siblings(NamedTuple):
     """The disks of each subtree, such as `("abc", "def", "ghi")`."""
     survive_loss: bool = False
     """Whether no read may miss an acknowledged write after the destruction of any one subtree."""
+    has_tiebreaker: bool = False
 
 
 def siblings_in(factory: Factory | None, disks: str) -> list[Siblings]:
@@ -83,7 +86,7 @@ def siblings_in(factory: Factory | None, disks: str) -> list[Siblings]:
         for children in dict.fromkeys((written_children(node), node.children)):
             below = ("".join(each.name for each in children_first(child) if each in bricks) for child in children)
             if len(subtrees := [*filter(None, below)]) > 1:
-                found.append(Siblings(subtrees, survive_loss=keeps_writes and len(subtrees) > 2))
+                found.append(Siblings(subtrees, keeps_writes and len(subtrees) > 2, has_tiebreaker(node)))
     return found[::-1] or [Siblings(list(disks))]
 
 
@@ -100,6 +103,13 @@ class Cast:
     has_directories: bool = False
     survives_loss: bool = False
     """Whether the stack must serve every key after any one disk is destroyed."""
+
+    @property
+    def pairs(self) -> list[Sequence[str]]:
+        """The two disks of each strict pair, or of a stack that has no others."""
+        if len(self.disks) == 2:
+            return [self.disks]
+        return [group.subtrees for group in self.groups if group.has_tiebreaker]
 
 
 class Kind(NamedTuple):
@@ -181,7 +191,7 @@ def _draw_usage(rng: random.Random, cast: Cast, tears: bool) -> Usage:
 
 def random_scenes(seed: int, cast: Cast, observed: Observed) -> Iterator[list[Line]]:
     """Yield scenes without end, and expect each played one in `observed`. The first are short, for a quick search."""
-    rng = random.Random(seed)
+    rng, churn_rng = random.Random(seed), random.Random(f"{seed}/churn")
     kinds = deque(kind for kind in cast.host_faults if kind is not HostFault.FAILED_FOP)
     kinds.rotate(-seed)  # so that short searches with different seeds meet all kinds
     host_faults = cycle(kinds)
@@ -191,8 +201,51 @@ def random_scenes(seed: int, cast: Cast, observed: Observed) -> Iterator[list[Li
         longest = min(CHANGES_MIN * (number + 1), CHANGES_MAX)
         changes = round(CHANGES_MIN * (longest / CHANGES_MIN) ** rng.random())
         yield builder.destruction() if siblings.survive_loss and number % 5 == 0 else builder.scene(changes)
+        if number % 3 == 0 and cast.pairs:
+            yield churn_scene(churn_rng, cast)
         if number % 3 == 2 and (kind := next(host_faults, None)):
             yield read(draw_host_scene(rng, kind, cast.disks, cast.clients), len(cast.disks))
+
+
+def churn_scene(rng: random.Random, cast: Cast) -> list[Line]:
+    """Return a scene in which the replicas of a pair fail in turn, seconds apart, while all clients use one key.
+
+    A pair is most exposed just after a replica has returned. In some scenes a client also keeps a removed file open.
+    """
+    clients, pair, now = cast.clients, rng.choice(cast.pairs), 1.0
+    writes = [does for does in ("put", "replace") if does in cast.changes]
+    changes = [does for does in ("put", "put", "remove") if does in cast.changes]
+    lines = [Line(0, client, "put", "x") for client in clients]
+    holder = rng.choice(clients) if cast.has_directories and rng.random() < 0.5 else ""
+    if holder:
+        lines.append(Line(0, holder, "put", f"{UNLINKED}x"))
+    for turn in range(CHURN_TURNS):
+        disk, other = rng.sample(pair, 2) if rng.random() < 0.2 else (pair[turn % 2], pair[1 - turn % 2])
+        faults = _draw_churn_faults(rng, cast, now, disk, other)
+        lines += faults
+        for does in ("get", rng.choice(writes), "get", rng.choice(changes), "get"):
+            now = round(now + rng.uniform(0.3, 1.5), 2)
+            lines.append(Line(now, rng.choice(clients), does, "x"))
+        if holder:
+            lines += [Line(now, holder, does, f"{UNLINKED}x") for does in ("get", "put")]
+        lines += [_repair_of(fault, round(now + 0.1, 2)) for fault in faults]
+        now = round(now + rng.uniform(0.2, 7), 2)
+    return lines
+
+
+def _draw_churn_faults(rng: random.Random, cast: Cast, now: float, disk: str, other: str) -> list[Line]:
+    client, *rivals = rng.sample(cast.clients, len(cast.clients))
+    cut = Line(now, client, "loses", disk)
+    choices = [[Line(now, disk, "dies")], [Line(now, disk, "power")], [cut]]
+    if HostFault.FAILED_FOP in cast.host_faults:
+        choices.append([Line(now, disk, "fails", "writev")])
+    if rivals:
+        choices.append([cut, Line(now, rivals[0], "loses", other)])
+    return rng.choice(choices)
+
+
+def _repair_of(fault: Line, seconds: float) -> Line:
+    return Line(seconds, fault.who, UNDONE_BY[fault.does], fault.what if fault.does in OF_CONNECTIONS else "")
 
 
 def _is_interruption(fault: Line) -> bool:
@@ -415,7 +468,7 @@ class _Builder:
     def _end_faults(self, chosen: Callable[[Line], bool] = lambda line: True) -> None:
         for line in [*filter(chosen, self._faults)]:
             self._faults.remove(line)
-            self._add(line.who, UNDONE_BY[line.does], line.what if line.does in OF_CONNECTIONS else "")
+            self._lines.append(_repair_of(line, round(self._now, 3)))
 
     def _may_black_out(self, chance: float) -> None:
         """Perhaps cut the power of all disks for a second. That ends the other faults."""

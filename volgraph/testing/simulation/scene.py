@@ -54,6 +54,8 @@ TRIGGERED = {
 """The faults that can wait for a call."""
 SHORT_FOPS = ("writev", "readv", "readdir", "readdirp")
 KEY = re.compile(r"(\w{1,20}/){0,3}\w{1,20}")
+UNLINKED = "unlinked/"
+"""A key with this prefix is a file that its client removes and keeps open. It ends with that client's process."""
 SIZE = re.compile(r"[1-9]\d{0,3}K( zeros)?")
 
 
@@ -203,6 +205,8 @@ def _key_errors(lines: Sequence[Line]) -> Iterator[str]:
         ways, sizes = {line.does for line in own}, {line.kib for line in own if line.does in WRITES}
         if "put" in ways and ("append" in ways or len(sizes) > 1):
             yield f"{key}: a key with puts must have one size and no appends, because a put may overwrite in place"
+        if key.startswith(UNLINKED) and (ways - {"put", "get"} or len({line.who for line in own}) > 1):
+            yield f"{key}: only one client has a removed file open, and it can only put and get"
         if any(other.startswith(f"{key}/") for other in by_key):
             yield f"{key}: a key cannot also be a directory"
 

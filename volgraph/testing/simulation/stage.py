@@ -27,7 +27,7 @@ from ..replicators import is_guarded, reads_strictly
 from .cluster import Cluster, Gate, Write, to_brick
 from .outcomes import Done
 from .plan import AFR, Fault, Go, Tree, brick
-from .scene import CLIENTS, DESTROYED, DISKS, IN_PLACE, LAST, OPERATIONS, RETRIES, WRITEBACK, Line
+from .scene import CLIENTS, DESTROYED, DISKS, IN_PLACE, LAST, OPERATIONS, RETRIES, UNLINKED, WRITEBACK, Line
 from .stores import Files, MakesStore, Store, Values, start_of
 from .triggers import Triggers
 
@@ -169,7 +169,10 @@ class Stage(Cluster):
             for top in disks if self.factory is None else [self.factory(disks)]:
                 intercept(top, lambda fops: {"fsync": partial(self._syncs[host].call, fops["fsync"])})
                 graphs.append(await running.enter_async_context(self.graph(host, top)))
-            yield StoreClient(graphs, self.store([Volume(graph, umask=0o022) for graph in graphs]))
+            store = self.store([Volume(graph, umask=0o022) for graph in graphs])
+            if isinstance(store, Files):
+                running.callback(store.drop_unlinked)
+            yield StoreClient(graphs, store)
 
     async def play(self, scene: Sequence[Line]) -> Played:
         self._values = Values(scene)
@@ -187,7 +190,7 @@ class Stage(Cluster):
         opened: Any
         async with self.process(LAST) as opened:
             store = await opened.connected()
-            for key in sorted({each.key for each in done}):
+            for key in sorted({each.key for each in done if not each.key.startswith(UNLINKED)}):
                 done.append(await self._final_read(store, key))
             nodes = opened.nodes  # the bricks have decided the modes
         disks = {name: await self._summarize_disk(name, [*self._values.names.values()]) for name in self.hosts}

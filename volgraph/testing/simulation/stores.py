@@ -10,12 +10,13 @@ from itertools import accumulate
 from types import NoneType
 from typing import Protocol
 
+from volgraph.graph import fail
 from volgraph.vfs.file import File
 from volgraph.volume import Volume
 
 from ..payloads import ALPHABET
 from .outcomes import Done
-from .scene import WRITES, Line
+from .scene import UNLINKED, WRITES, Line
 
 HOLE_BYTES_MIN = 512
 
@@ -39,14 +40,21 @@ class Files:
 
     def __init__(self, volumes: Sequence[Volume]) -> None:
         (self.volume,) = volumes
+        self._unlinked: dict[str, tuple[File, int]] = {}
+        """The removed files that are open, each with its size."""
 
     async def get(self, key: str) -> bytes | None:
+        if key.startswith(UNLINKED):
+            return await self._get_unlinked(key)
         try:
             return await self.volume.read_bytes(key) or None
         except FileNotFoundError:
             return None
 
     async def put(self, key: str, value: bytes) -> None:
+        if key.startswith(UNLINKED):
+            await self._put_unlinked(key, value)
+            return
         await self._make_parents(key)
         await self._write(await self._opened(key), value)
         await self._sync_parents(key)
@@ -58,7 +66,7 @@ class Files:
 
     async def replace(self, key: str, value: bytes) -> None:
         """Rename a new file over the key. It starts in the root, and has a hole in place of final zeros."""
-        temporary, head = f"new.{random.getrandbits(32):08x}", value[:-1].rstrip(b"\0")
+        temporary, head = _temporary_name(), value[:-1].rstrip(b"\0")
         async with await self.volume.open(temporary, "xb") as file:
             if len(value) - len(head) < HOLE_BYTES_MIN:
                 await file.write(value)
@@ -87,6 +95,31 @@ class Files:
                 if error.errno != errno.ENOTEMPTY:
                     raise
 
+    def drop_unlinked(self) -> None:
+        """Release the removed files, as the exit of the process does."""
+        while self._unlinked:
+            _, (file, _) = self._unlinked.popitem()
+            file.drop()
+
+    async def _get_unlinked(self, key: str) -> bytes | None:
+        if key not in self._unlinked:
+            raise fail(errno.EBADF, f"this process has not put {key}")
+        file, size = self._unlinked[key]
+        return await file.pread(size, 0) or None
+
+    async def _put_unlinked(self, key: str, value: bytes) -> None:
+        """The first put creates the file and removes its name. Later ones overwrite it in place."""
+        if key in self._unlinked:
+            file, _ = self._unlinked[key]
+            await file.pwrite(value, 0)
+            await file.fsync()
+            return
+        name = _temporary_name()
+        await self._write(await self.volume.open(name, "xb"), value)
+        file = await self.volume.open(name, "r+b")
+        self._unlinked[key] = file, len(value)
+        await self.volume.unlink(name)
+
     async def _opened(self, key: str) -> File:
         """Open or create the file. Mode `wb` could truncate away another client's acknowledged put."""
         with suppress(FileNotFoundError):
@@ -109,6 +142,10 @@ class Files:
     async def _sync_parents(self, key: str) -> None:
         for directory in (*reversed(_parents(key)), "/"):
             await self.volume.fsync(directory)
+
+
+def _temporary_name() -> str:
+    return f"new.{random.getrandbits(32):08x}"
 
 
 def _parents(key: str) -> list[str]:
