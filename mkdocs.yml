@@ -21,6 +21,7 @@ nav:
       - guide/stacks.md
       - guide/mirrors.md
       - guide/servers.md
+      - guide/two-servers.md
       - guide/failover.md
       - guide/trees.md
       - guide/blame-rules.md
@@ -172,6 +173,7 @@ nav:
           - design/modes.md
           - design/healing.md
           - design/strict-writes.md
+          - design/pairs.md
           - design/trees.md
           - design/durability.md
           - design/bricks.md

@@ -59,7 +59,8 @@ class Reader:
             elif kind == "console":
                 for step in re.split(r"^\$ ", text.replace("\\\n", ""), flags=re.MULTILINE)[1:]:
                     command, _, expected = step.partition("\n")
-                    output = self.run(command, fails="\n1 failed" in expected).replace(str(self.directory), "/tmp/demo")
+                    fails = "\n1 failed" in expected or expected.startswith("down: ")
+                    output = self.run(command, fails).replace(str(self.directory), "/tmp/demo")
                     assert contains_excerpt(expected, output), f"{command}\n{output}"
                     outputs.append(output)
         return "".join(outputs)

@@ -51,6 +51,7 @@ def test_laptop_writes_while_its_server_is_offline(reader):
     reader.run("volgraph heal --until-healthy 60 laptop.vol")
 
     assert reader.contents("note.txt", "near", "far") == {"hello\n"}
+    assert volgraph.load(reader.directory / "laptop.vol").volumes["mirror"].option_map["quorum-type"] == "none"
 
 
 def test_strict_volume_of_guarantees_guide_runs_reference_examples(reader, monkeypatch):

@@ -15,6 +15,7 @@ from tests.support.reloading import Writer, edit, follow_recipe
 from tests.support.waiting import HANG_SECONDS
 from volgraph.translators import Afr, Memory
 
+PAIRS = "guide/two-servers.md"
 TREES = "guide/trees.md"
 MIRROR_TREES = "reference/blame-rules/trees.md"
 LEAVES = ("east1", "east2", "west1", "west2", "north1", "north2")
@@ -80,6 +81,30 @@ def test_failover_walkthrough_stalls_only_for_a_frozen_server(reader: Reader) ->
     for shown, measured in zip(FIRST_WRITE.findall(text), FIRST_WRITE.findall(output), strict=True):
         assert float(measured) >= float(shown) // 2
     assert reader.contents("log", *"abc") == {"still here\n" * 4}
+
+
+def test_pair_fails_over_and_its_stale_replica_waits(reader: Reader) -> None:
+    reader.follow(section(PAIRS))
+
+    assert reader.contents("balance", "a", "b") == {"200\n"}
+    assert re.search(r"(?m)^ticket: \S+@", reader.run("volgraph status data.vol"))
+
+
+@pytest.mark.nightly
+def test_forced_replica_of_a_pair_prevails_and_its_peer_keeps_its_files_until_accepted(reader: Reader) -> None:
+    before, _, after = section(PAIRS).partition("Bring the other replica back.")
+    reader.follow(before)
+    assert "it waits for b" in reader.run("volgraph cat data.vol:/balance", fails=True)
+
+    reader.run(re.search(r"`(volgraph accept --anyway .*?)`", after)[1])
+    assert reader.run("volgraph cat data.vol:/balance") == "100\n"
+
+    reader.run("volgraph serve data.b.vol &")
+    assert "replica b is quarantined" in reader.run("volgraph status data.vol")
+    assert reader.contents("balance", "b") == {"200\n"}
+
+    reader.run("volgraph accept data.vol b")
+    assert reader.contents("balance", "a", "b") == {"100\n"}
 
 
 @pytest.mark.nightly

@@ -36,7 +36,7 @@ BLOCKS = {
     if FENCE.search(text)
 }
 """The code blocks, by section."""
-STRICT, PAIR = "Create a volume", "Use only two replicas"
+STRICT, PAIR = "Create a volume", "Two replicas"
 
 
 def script(title: str) -> str:

@@ -3,7 +3,10 @@
 import ast
 import re
 from collections import defaultdict
+from functools import cache
 from pathlib import Path
+
+import pytest
 
 ROOT = Path(__file__).parents[3]
 PAGE = (ROOT / "docs/design/strict-writes.md").read_text()
@@ -60,34 +63,55 @@ def test_code_mentions_only_rules_that_exist():
     assert mentioned <= named_by_rule().keys()
 
 
-# --- the rules for modes ----------------------------------------------------------------------------------------------
+# --- the rules for modes and for pairs --------------------------------------------------------------------------------
+
+PAGES = {"M": "modes.md", "P": "pairs.md"}
+each_series = pytest.mark.parametrize("letter", PAGES)
 
 
-def named_by_mode_rule():
-    page = (ROOT / "docs/design/modes.md").read_text()
-    rules = re.findall(r"^- \*\*M(\d+)\. (.*\n(?:(?: +.*)?\n)*)", page, re.MULTILINE)
+def named_by_lettered_rule(letter):
+    page = (ROOT / "docs/design" / PAGES[letter]).read_text()
+    page = page.replace("`Tiebreaker.", "`strict.tiebreaker.TicketTiebreaker.")
+    rules = re.findall(rf"^- \*\*{letter}(\d+)\. (.*\n(?:(?: +.*)?\n)*)", page, re.MULTILINE)
     return {int(number): set(re.findall(r"`(.+?)`", text.partition("Code:")[2])) for number, text in rules}
 
 
-def test_mode_rules_are_numbered_without_a_gap_and_code_mentions_no_other():
-    numbers = list(named_by_mode_rule())
-    text = "".join(path.read_text() for top in (SOURCE, ROOT / "volgraph/cli") for path in top.rglob("*.py"))
-
-    assert numbers == list(range(1, len(numbers) + 1))
-    assert set(map(int, re.findall(r"(?:\b[Rr]ules?| and) M(\d+)\b", text))) <= set(numbers)
-
-
-def test_mode_rule_names_existing_functions_and_all_that_cite_it():
-    named, docstrings = named_by_mode_rule(), {}
+@cache
+def docstrings_of_afr():
+    docstrings = {}
     for path in AFR.rglob("*.py"):
         module = ".".join(path.relative_to(AFR).with_suffix("").parts)
         docstrings.update(functions_in(ast.parse(path.read_text()), module))
-    citing = {
+    return docstrings
+
+
+def lettered_citations(letter):
+    """Return each rule's number with each function whose docstring begins with it, or with one of its clauses."""
+    rule = rf"{letter}\d+[a-z]?"
+    return {
         (number, name)
-        for name, docstring in docstrings.items()
-        if (cited := re.match(r"Rules? (M\d+(?: and M\d+)*):", docstring))
+        for name, docstring in docstrings_of_afr().items()
+        if (cited := re.match(rf"Rules? ({rule}(?: and {rule})*)\b", docstring))
         for number in numbers_in(cited[1])
     }
 
-    assert set().union(*named.values()) <= docstrings.keys()
-    assert citing <= {(number, name) for number, names in named.items() for name in names}
+
+@each_series
+def test_lettered_rules_are_numbered_without_a_gap_and_code_mentions_no_other(letter):
+    numbers = list(named_by_lettered_rule(letter))
+    text = "".join(path.read_text() for top in (SOURCE, ROOT / "volgraph/cli") for path in top.rglob("*.py"))
+
+    assert numbers == list(range(1, len(numbers) + 1))
+    assert set(map(int, re.findall(rf"(?:\b[Rr]ules?| and) {letter}(\d+)[a-z]?\b", text))) <= set(numbers)
+
+
+@each_series
+def test_lettered_rule_names_existing_functions_and_all_that_cite_it(letter):
+    named = {(number, name) for number, names in named_by_lettered_rule(letter).items() for name in names}
+
+    assert {name for _, name in named} - docstrings_of_afr().keys() == set()
+    assert lettered_citations(letter) - named == set()
+
+
+def test_every_rule_for_pairs_is_cited_by_a_function():
+    assert {number for number, _ in lettered_citations("P")} == named_by_lettered_rule("P").keys()
