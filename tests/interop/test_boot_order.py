@@ -1,4 +1,4 @@
-"""`wait-for-peer` with server processes, a mount and SQLite."""
+"""The two servers of a plain pair restart in either order, below a mount and SQLite."""
 
 import json
 import shlex
@@ -43,7 +43,7 @@ def codes(workdir):
 def pair(tmp_path):
     prepare_workdir(tmp_path)
     with ServerProcess.brick(tmp_path / "a") as a, ServerProcess.brick(tmp_path / "b") as b:
-        yield a, b, mirror_of(a, b).replace("  subvolumes", "  option wait-for-peer on\n  subvolumes")
+        yield a, b, mirror_of(a, b)
 
 
 def test_no_commit_is_lost_when_the_stale_server_starts_first(tmp_path, pair):
@@ -64,7 +64,7 @@ def test_no_commit_is_lost_when_the_stale_server_starts_first(tmp_path, pair):
 
 
 @pytest.mark.soak
-def test_printed_command_resumes_a_mount_and_the_histories_conflict(tmp_path, pair):
+def test_printed_command_resumes_a_mount_and_the_other_replica_is_quarantined(tmp_path, pair):
     a, b, spec = pair
     with mounted(tmp_path, spec=spec) as mount:
         assert commit(mount, "both")
@@ -80,4 +80,5 @@ def test_printed_command_resumes_a_mount_and_the_histories_conflict(tmp_path, pa
     a.start()
     command("heal", "mirror.vol", cwd=tmp_path)
 
-    assert "conflicts" in codes(tmp_path)
+    assert "overruled" in codes(tmp_path)
+    assert b"killed" in b"".join(path.read_bytes() for path in (tmp_path / "a").glob("db*"))

@@ -21,6 +21,7 @@ from volgraph.translators import Cipher, Posix
 pytestmark = [pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root"), pytest.mark.usefixtures("on_tmpfs")]
 
 MIRROR = "type cluster/afr\n option self-heal-daemon off\n subvolumes a b"
+BLAME_PAIR = f"{MIRROR}\n option strict-writes off\n option quorum-type none"
 POOL = "type cluster/unify\n option namespace names\n subvolumes a b"
 
 
@@ -177,7 +178,7 @@ def test_standalone_brick_reserves_no_xattr_space() -> None:
 
 @pytest.mark.usefixtures("on_ext4")
 def test_change_is_refused_early_when_changelog_would_not_fit() -> None:
-    spec = write_spec()
+    spec = write_spec(BLAME_PAIR)
     with volgraph.open_sync(spec) as vol:
         vol.mkdir("/d")
         for path in ("/f", "/d/old"):
@@ -200,7 +201,7 @@ def test_change_is_refused_early_when_changelog_would_not_fit() -> None:
 
 def test_oversized_xattr_is_not_reported_as_full_disk() -> None:
     with file_system("a", "ext4"), file_system("b", "xfs"):
-        spec = write_spec()
+        spec = write_spec(BLAME_PAIR)
         with volgraph.open_sync(spec) as vol:
             vol.write_bytes("/f", b"x")
             vol.setxattr("/f", "user.stream", bytes(20000))
@@ -385,7 +386,7 @@ def test_mount_hiding_volume_directory_causes_no_removal() -> None:
 @pytest.mark.usefixtures("on_ext4")
 @pytest.mark.parametrize("cause", ["immutable", "extended attributes"])
 def test_heal_skips_file_that_cannot_get_gfid(cause: str) -> None:
-    spec = write_spec()
+    spec = write_spec(BLAME_PAIR)
     with volgraph.open_sync(spec):
         pass
     for name in ("bad", "good"):

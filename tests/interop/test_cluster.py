@@ -15,6 +15,7 @@ import pytest
 
 import volgraph
 from tests.support.cases import nightly
+from tests.support.commands import command
 from tests.support.gluster.cluster_volumes import brick_differences, mirrored_with_a_directory, mounted
 from tests.support.gluster.glusterd import Cluster, Volume
 from tests.support.gluster.trees import fill_shallow, in_child, local_snapshot
@@ -171,6 +172,29 @@ def test_volume_stays_usable_after_glusterd_replaces_brick(cluster: Cluster) -> 
         vol.write_bytes("/while it is filled", b"x")
         assert {vol.read_bytes(f"/{number}") for number in range(1, 20)} == {b"text"}
         wait_until(lambda: not brick_differences(volume.bricks), "the new brick is filled")
+
+
+@pytest.mark.parametrize(("quorum_type", "lost"), [("auto", 1), nightly("none", 0)])
+def test_pair_needs_both_bricks_until_the_volume_sets_a_quorum_type(
+    cluster: Cluster, quorum_type: str, lost: int
+) -> None:
+    volume = cluster.volume(f"pair-{quorum_type}", "replica", "2", bricks=2)
+    with volgraph.open_sync(volume.url) as vol:
+        vol.write_bytes("/f", b"old")
+    volume.kill_brick(lost)
+
+    refused = command("rm", "--wait", "1", f"{volume.url}:/f")
+    assert refused.returncode == 1
+    assert "cluster.quorum-type" in refused.stderr
+    assert "convert" not in refused.stderr
+
+    volume.set(cluster_quorum_type=quorum_type)
+    with volgraph.open_sync(volume.url) as vol:
+        assert vol.read_bytes("/f") == b"old"
+        vol.write_bytes("/f", b"new")
+    volume.start()
+    with mounted(volume) as mount:
+        assert (mount.path / "f").read_bytes() == b"new"
 
 
 def test_running_client_uses_newly_added_brick(cluster: Cluster) -> None:

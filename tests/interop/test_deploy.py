@@ -24,6 +24,7 @@ from tests.support.waiting import HANG_SECONDS, wait_until
 
 HOME, BRICK, POINT = "/etc/volgraph/data", "/srv/data", "/mnt/data"
 SPEC = f"{HOME}/data.vol"
+TICKETS = "/root/.local/state/volgraph/tickets"
 MOUNT, KEEPER = "volgraph-data-mount", "volgraph-data-keep"
 ANNA, BEN, STAFF = 1001, 1002, 2000
 CONTENTS = "the-contents-of-a-private-file"
@@ -496,12 +497,47 @@ def test_stale_one_of_two_servers_waits_for_its_peer(pair):
     assert_boots_without_mount(app)
     stale.shut_down()
 
-    current.boot()  # it was the last one online, so it serves alone
+    current.boot()  # it has the grant, so it serves alone
     wait_until_active(app, MOUNT)
     assert app.output(f"cat {POINT}/f") == "new"
     stale.boot()
     wait_until_stored(stale, "f", "new")
     wait_until_healthy(app)
+
+
+def wait_until_ticket_is_on(host):
+    """Wait until the host stores the open ticket that both servers name."""
+    host.wait_for(f'volgraph status --check --format json {SPEC} | grep -q \'"ticket_holder": "root@{host.name}"\'')
+    host.wait_for(f"ls {TICKETS} | grep -qvF .")
+
+
+@pytest.mark.nightly
+def test_tickets_of_mount_and_keeper_outlast_a_reboot(pair):
+    first, second, app = pair.hosts
+    pair.administer(f"volgraph init --deploy cluster data.vol srv1:{BRICK} srv2:{BRICK}")
+    install_pair(pair)
+    app.run(f"echo old >{POINT}/f")
+    wait_until_ticket_is_on(app)
+    for host in pair.hosts:  # all together, so that no client spends the ticket
+        host.run("kill -STOP $(systemctl show --value --property=MainPID 'volgraph-*')")
+    for host in pair.hosts:
+        host.switch_off()
+
+    second.boot()
+    app.boot()
+    wait_until_active(app, MOUNT)
+    assert app.output(f"cat {POINT}/f; echo new >{POINT}/f") == "old"
+    first.boot()
+    wait_until_healthy(app)
+
+    second.run(f"systemctl stop {KEEPER}")
+    app.shut_down()
+    wait_until_ticket_is_on(first)
+    first.run(f"systemctl stop {KEEPER}")
+    for server in (first, second):
+        server.shut_down()
+    first.boot()
+    assert first.output(f"volgraph cat --wait {HANG_SECONDS} {SPEC}:/f") == "new"
 
 
 # --- changing a deployment --------------------------------------------------------------------------------------------
@@ -619,13 +655,21 @@ def test_upload_service_runs_without_root_and_uses_an_added_server():
         assert [stored(added, name).read_text() for name in ("1/1", "2/2")] == ["hello"] * 2
 
 
-@pytest.mark.soak
-def test_pair_grows_by_printed_steps():
+@pytest.mark.nightly
+def test_pair_grows_and_shrinks_by_printed_steps_and_then_fails_over():
     with own_cluster() as network:
+        _, *remaining, app = network.hosts
         network.administer(f"volgraph init --deploy cluster data.vol srv1:{BRICK} srv2:{BRICK}")
         install_pair(network)
-        with writing(network.hosts[-1], "grown"):
+        with writing(app, "resized", remaining) as wait_for_progress:
             follow(network, printed_steps(network, f"volgraph renew cluster --grow srv3:{BRICK}"))
+            wait_until_healthy(app)
+            follow(network, printed_steps(network, "volgraph renew cluster --shrink srv1"))
+            for server in remaining:
+                wait_until_healthy(app)
+                server.run(f"systemctl stop {serve_unit(server)}")
+                wait_for_progress()
+                server.run(f"systemctl start {serve_unit(server)}")
 
 
 @pytest.mark.soak

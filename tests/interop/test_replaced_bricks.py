@@ -15,8 +15,8 @@ from volgraph.translators import Afr
 pytestmark = pytest.mark.usefixtures("on_tmpfs")
 
 
-def without_healer(cluster, name, *kind, bricks):
-    return cluster.volume(name, *kind, bricks=bricks, cluster_self_heal_daemon="off")
+def without_healer(cluster, name, *kind, bricks, **options):
+    return cluster.volume(name, *kind, bricks=bricks, cluster_self_heal_daemon="off", **options)
 
 
 def replace(volume, number):
@@ -32,7 +32,7 @@ def wait_for_all(vol):
 
 
 def test_changes_on_empty_replacement_brick_destroy_no_old_data(cluster):
-    volume = without_healer(cluster, "pair", "replica", "2", bricks=2)
+    volume = without_healer(cluster, "pair", "replica", "2", bricks=2, cluster_quorum_type="none")
     old = {path: path.encode() for path in ("log", "photos/same", "photos/2025/a", "tried/b")}
     with volgraph.open_sync(volume.url) as vol:
         wait_for_all(vol)

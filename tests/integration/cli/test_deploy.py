@@ -29,6 +29,7 @@ STRICT_TREE = ("d:/x", "e:/x", "--tree")
 BLAME_TREE = ("d:/x", "--tree", "--glusterfs-rules")
 POOL = ("a:/srv/y", "b:/srv/y", "c:/srv/y", "--pool", "--replicas", "3")
 ON, OFF = {"strict-writes": "on"}, {"strict-writes": "off"}
+NO_QUORUM = {"quorum-type": "none"}
 ODD = "x y%n$HOME${z}'\"\\n`id`#"
 ETC = Path("root/etc/volgraph/data")
 
@@ -60,8 +61,9 @@ def holders(pattern):
     [
         (THREE, ON, [*"abc"], False),
         ((*THREE, "--glusterfs-rules"), OFF, [*"abc"], False),
-        ((*THREE[:2], "--trash", "--offsite", "far:/x"), {"wait-for-peer": "on"}, [*"ab"], True),
-        ((*THREE, *BLAME_TREE), OFF, [*"abcd"], True),
+        ((*THREE[:2], "--trash", "--offsite", "far:/x"), ON, [*"ab"], False),
+        ((*THREE[:2], "--glusterfs-rules"), OFF | NO_QUORUM, [*"ab"], True),
+        ((*THREE, *BLAME_TREE), OFF | NO_QUORUM, [*"abcd"], True),
         ((*THREE, "d:/x", "--tree"), ON, [*"abcd"], False),
         ((*THREE, *STRICT_TREE), ON, [*"abcde"], False),
         ((*THREE, "here"), ON, ["client"], False),
@@ -73,13 +75,25 @@ def test_rules_and_keepers_depend_on_the_members(members, rules, keepers, may_sp
 
     for mirror in ("mirror1", "mirror2", "namespace") if "--pool" in members else ("mirror",):
         assert options(mirror) == rules | {"quorum-wait": "300"}
-        assert all(done.stdout.count(f"- {rule}") == 1 for rule in options(mirror))
+        assert all(done.stdout.count(f"- {rule}") == 1 for rule in options(mirror).keys() - NO_QUORUM.keys())
     assert "- the volume outlives any one " in done.stdout
     assert ("split-brain" in done.stderr) == may_split
     assert holders("*-keep.service") == keepers
     assert holders("client.key") == holders("data.vol") == sorted({*keepers, "client"})
     assert os.listdir() == ["D"]
     succeeds("check", *map(str, Path("D").rglob("*.vol")))
+
+
+@pytest.mark.parametrize(
+    ("members", "is_pair"), [(THREE[:2], True), (THREE, False), ((*THREE, "d:/x", "--tree"), False)]
+)
+def test_only_a_pair_is_advised_to_have_a_client_on_a_third_host(members, is_pair):
+    assert ("third host" in deploy(*members).stdout) == is_pair
+
+
+def test_existing_pair_without_quorum_type_gets_no_warning_of_split_brain():
+    succeeds("init", "data.vol", *THREE[:2])
+    assert "split-brain" not in deploy().stderr
 
 
 def test_secrets_are_private_and_the_authority_keeps_its_key():
@@ -368,11 +382,12 @@ def test_interrupted_resize_is_finished_by_repeating_it(words, step, monkeypatch
         (THREE, ("--grow", "d:/x", "d:/y"), 2),
         *((THREE, ("--grow", "d:/x", word), 2) for word in ("here", "e:/mnt/data/x", "localhost:/x", "e:/a\tb")),
         (THREE, ("--grow", "d:/x", "a:/other"), 1),
-        (THREE, ("--shrink", "a"), 2),
+        (THREE[:2], ("--grow", "d:/x", "e:/x"), 2),
+        (THREE, ("--shrink", "a", "b"), 2),
         ((*THREE, "d:/x"), ("--shrink", "../servers/a"), 2),
         (tuple(f"{host}:/x" for host in "abcdef"), ("--shrink", *"abc"), 2),
         (("a:/one", "a:/two", "b:/three", "c:/four"), ("--shrink", "one"), 1),
-        (THREE[:2], ("--shrink", "a"), 1),
+        (THREE[:2], ("--shrink", "a"), 2),
         ((*THREE, "d:/x", "--glusterfs-rules"), ("--shrink", "a"), 1),
         ((*THREE, "d:/x", "--tree"), ("--grow", "e:/x"), 1),
         ((*THREE, *BLAME_TREE), ("--grow", "e:/x"), 1),
@@ -384,6 +399,18 @@ def test_interrupted_resize_is_finished_by_repeating_it(words, step, monkeypatch
 def test_refused_resize_changes_nothing(members, words, status):
     deploy(*members)
     assert unchanged_by("renew", "D", *words) == status
+
+
+def test_pair_grows_to_three_and_shrinks_back():
+    deploy(*THREE[:2])
+    before = snapshot()
+    grown = command("renew", "D", "--grow", "c:/srv/x")
+    assert ({replicas(path) for path in Path("D").rglob("data.vol")}, holders("*-keep.service")) == ({"abc"}, [*"abc"])
+    assert grown.stdout.endswith("volgraph accept --wait 60 /etc/volgraph/data/data.vol c\n")
+
+    shrunk = command("renew", "D", "--shrink", "c")
+    assert all("tolerates no outage" in done.stderr for done in (grown, shrunk))
+    assert {path: data for path, data in snapshot().items() if "removed" not in path.parts} == before
 
 
 def test_plain_mirror_is_resized_as_a_strict_one():

@@ -13,7 +13,6 @@ import pytest
 
 import volgraph
 from tests.support.cluster.marks import lose_power_on_disk
-from tests.support.commands import command
 from tests.support.partitions.cluster import mirror_spec
 from tests.support.releases.checkouts import COMMITS, CURRENT
 from tests.support.releases.client import CRASH_STATUS
@@ -192,33 +191,6 @@ def test_write_that_released_heal_has_superseded_fails_no_later_fsync(release, t
             file.fsync()
         assert vol.heal(verify=True).clean
     assert [path.read_bytes() for path in tmp_path.glob("[ab]/f*")] == [b"other, later"] * 2
-
-
-# --- grants -----------------------------------------------------------------------------------------------------------
-
-
-@first_and_last("0.4.0")
-@as_root
-def test_released_grant_lets_only_the_last_replica_serve_alone(release, tmp_path):
-    ports, spec = free_ports("ab"), tmp_path / "client.vol"
-    spec.write_text(mirror_spec(ports, "wait-for-peer on"))
-
-    def serve(checkout, name):
-        return checkout.serve_brick(tmp_path / name, ports[name], name)
-
-    with serve(release, "a"):
-        with serve(release, "b"):
-            release.play((str(spec), (), [("write_bytes", "/f", b"old")]))
-            release.command("heal", "--until-healthy", 60, spec)
-        release.play((str(spec), (), [("write_bytes", "/f", b"new")]))
-    grants = [os.getxattr(tmp_path / name, "trusted.glusterfs.volgraph-grant.top") for name in "ab"]
-    assert [tuple(grant[:2]) for grant in grants] == [(1, 2), (1, 1)], "version 1; last and paired"
-
-    with serve(CURRENT, "b"):
-        refused = command("cat", "--wait", "1", f"{spec}:/f")
-        assert (refused.returncode, refused.stdout) == (1, "")
-    with serve(CURRENT, "a"):
-        assert command("cat", f"{spec}:/f").stdout == "new"
 
 
 # --- rescued files ----------------------------------------------------------------------------------------------------

@@ -27,6 +27,7 @@ from tests.support.releases.volumes import (
     files_in_volume,
     files_on_bricks,
     first_and_last,
+    let_either_replica_serve,
     secret,
     session,
     succeed,
@@ -53,6 +54,7 @@ def test_released_encrypted_volume_is_read_healed_and_written(release, place, op
 
     assert_whole(spec)
     succeed(run, "scrub", spec)
+    let_either_replica_serve(spec)
     (tmp_path / "a").rename(tmp_path / "offline")
     assert_whole(spec)
     (tmp_path / "offline").rename(tmp_path / "a")

@@ -153,6 +153,11 @@ def above_mirror(directory, type_name, options, others=""):
     return replace(MIRROR, volumes=volumes).create(directory, "sidecar")
 
 
+def let_either_replica_serve(spec):
+    """Edit the spec of a stored pair, which otherwise needs both replicas."""
+    spec.write_text(spec.read_text().replace("type cluster/afr\n", "type cluster/afr\n    option quorum-type none\n"))
+
+
 def session(spec, calls, offline=""):
     return str(spec), [str(spec.parent / name) for name in offline], calls
 

@@ -160,10 +160,19 @@ def _top_mirrors(main: SpecFile) -> list[Node]:
     return [mirror for mirror in mirrors if mirror.name not in sites]
 
 
-def _replica_count(main: SpecFile, mirror: Node) -> int:
-    """Count the replicas of a mirror, and those of its sites in their place, unless it has opted out."""
-    sites = {} if BLAME.items() <= mirror.options.items() else {each.name: each for each in main.of_type(*MIRRORS)}
-    return sum(_replica_count(main, sites[name]) if name in sites else 1 for name in mirror.children)
+def _is_flat_pair(specs: Specs, mirror: Node) -> bool:
+    """Return whether a mirror has two replicas, neither of which is a mirror or a pool."""
+    nodes = (node for file in (specs.main, *specs.servers) for node in file.nodes)
+    clusters = {node.name for node in nodes if node.type.startswith("cluster/")}
+    return len(mirror.children) == 2 and clusters.isdisjoint(mirror.children)
+
+
+def _is_pair_without_quorum(specs: Specs, mirror: Node) -> bool:
+    if len(mirror.children) != 2:
+        return False
+    if "quorum-type" in mirror.options:
+        return mirror.options["quorum-type"] == "none"
+    return BLAME.items() <= mirror.options.items() and not _is_flat_pair(specs, mirror)  # rules M7 and P9
 
 
 def _choose_rules(plan: Plan, mirror: Node) -> Iterator[str]:
@@ -176,6 +185,8 @@ def _choose_rules(plan: Plan, mirror: Node) -> Iterator[str]:
     else:
         options.update(STRICT)
         yield "strict-writes on: every acknowledged change is on a majority, and no stale replica is read"
+        if _is_flat_pair(plan.specs, mirror):
+            yield "either replica may fail, unless the client that has the ticket fails with it: use a third host"
         yield "a mount caches: a file that is already open may lag behind other clients, unless it is locked"
     wait = options.setdefault("quorum-wait", str(QUORUM_WAIT_SECONDS))
     yield f"quorum-wait {wait}: without a quorum, calls wait that many seconds before they fail"
@@ -184,8 +195,8 @@ def _choose_rules(plan: Plan, mirror: Node) -> Iterator[str]:
 def _warnings(plan: Plan) -> Iterator[str]:
     main = plan.specs.main
     mirrors = _top_mirrors(main)
-    if any(_replica_count(main, each) == 2 and each.options.get("quorum-type", "none") == "none" for each in mirrors):
-        yield "with two replicas, a network partition can still cause split-brain; three prevent that"
+    if any(_is_pair_without_quorum(plan.specs, each) for each in mirrors):
+        yield "either of two replicas serves alone under the blame rules, so a partition can cause split-brain"
     for host, count in Counter(member.host for member in plan.replicas).items():
         if count > 1 and len(mirrors) < 2:  # in a pool, a host usually has a brick of each mirror
             yield f"{host} has {count} bricks, which go offline together"

@@ -2,6 +2,10 @@
 
 No unit has a mount namespace of its own, as `PrivateTmp` or `ProtectSystem` would create: it would hide the control
 socket from other commands, and a mount from all other processes.
+
+Nor does a unit move the state directory. A keeper or a mount stores the ticket of a pair in root's home directory,
+where root's other commands on that host can spend it while the unit is stopped. If that directory is read-only, set
+`XDG_STATE_HOME` in the file `environment`.
 """
 
 import posixpath
