@@ -9,7 +9,7 @@ SAMPLE = [
     *_files("integration/admin", "health no_majority tree_status"),
     *_files("integration/cli", "forget hints required_replicas unchecked_claims"),
     *_files("unit/admin", "heal unchecked"),
-    *_files("unit/translators/cluster/afr/membership", "accept forget pair"),
+    *_files("unit/translators/cluster/afr/membership", "accept forget"),
     *_files("unit/translators/cluster/unify", "availability fsck membership"),
     *_files("unit/vfs", "nothing_changed"),
 ]
@@ -27,7 +27,7 @@ ALL = [
     *_files("integration/scenarios/replicas", "foreign_disks half_filled_disks replaced_disks"),
     *_files("integration/strict_mode", "convert stored_mode"),
     *_files("integration/translators", "afr_stale_markers posix_missing posix_unmounted strict_replacement"),
-    *_files("properties/simulation", "quorum_wait refusals rolling_restarts wait_for_peer"),
+    *_files("properties/simulation", "quorum_wait refusals rolling_restarts tiebreaker"),
     *_files("unit", "spec_checks"),
     *_files("unit/translators/cluster/afr", "events nested quorum status"),
     *_files("unit/translators/cluster/afr/heal", "arbiters heal"),

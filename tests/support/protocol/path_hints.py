@@ -37,7 +37,9 @@ async def make(node: Any, components: PathHint) -> None:
 
 
 @asynccontextmanager
-async def served(network: testing.SimNetwork, *clients: str) -> AsyncIterator[list[volgraph.Volume]]:
+async def served(
+    network: testing.SimNetwork, *clients: str, strict: bool = False
+) -> AsyncIterator[list[volgraph.Volume]]:
     """Yield clients of a mirror whose replicas are served by the hosts `a` and `b`."""
     async with AsyncExitStack() as opened:
         for name in "ab":
@@ -46,7 +48,7 @@ async def served(network: testing.SimNetwork, *clients: str) -> AsyncIterator[li
         volumes = []
         for host in clients:
             children = [Client(f"to-{n}", remote_host=n, remote_port=1, remote_subvolume=n) for n in "ab"]
-            mirror = blame_mirror("mirror", children, self_heal_daemon=False)
+            mirror = blame_mirror("mirror", children, strict_writes=strict, self_heal_daemon=False)
             opening = volgraph.open(mirror, seams=testing.simulated(1, host, network), wait=100)
             volumes.append(await opened.enter_async_context(opening))
         yield volumes

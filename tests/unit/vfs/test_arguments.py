@@ -5,9 +5,8 @@ import re
 import pytest
 
 import volgraph
-from tests.support.rules import blame_mirror
 from volgraph import Translator
-from volgraph.translators import Memory, Unify
+from volgraph.translators import Afr, Memory, Unify
 
 OWN = "volume a\n  type storage/memory\nend-volume\nvolume b\n  type my/own\n  subvolumes a\nend-volume\n"
 
@@ -34,7 +33,7 @@ def test_types_must_map_names_to_translator_classes(types, message):
 def test_non_translator_child_is_rejected(child):
     message = f"expected a translator, such as Memory('a'), not {child!r}"[:70]
     with pytest.raises(TypeError, match=re.escape(message)):
-        blame_mirror("mirror", [child, child])
+        Afr("mirror", [child, child])
     with pytest.raises(TypeError, match=re.escape(message)):
         Unify("all", [Memory("b")], namespace=child)
 
@@ -42,7 +41,7 @@ def test_non_translator_child_is_rejected(child):
 @pytest.mark.parametrize("children", ["a", Memory, Memory("a"), None])
 def test_children_must_be_given_as_list(children):
     with pytest.raises(TypeError, match=r"write \[child\]"):
-        blame_mirror("mirror", children)
+        Afr("mirror", children)
 
 
 @pytest.mark.parametrize("source", [Memory, [Memory("a")], None])

@@ -5,6 +5,7 @@ import os
 import random
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +22,6 @@ from volgraph.graph import ROOT_GFID, Call, Iatt, Loc, ReadyReply
 from volgraph.graph.features import NO_OBJECT, Features, PathQuery, Resolved
 from volgraph.testing.runtime.loop import call_later
 from volgraph.translators import Afr, Client, Memory, Posix, ReadOnly, Server, Unify
-from volgraph.translators.cluster.afr.mirror.resolve import resolve_by_cached_state
 from volgraph.translators.storage.posix.fops.times import KEY, Stamp, Times
 
 DEEP = "/1/2/3/4/5/6"
@@ -39,14 +39,14 @@ def replicas(directory: Path, names: str = "ab") -> list[Translator]:
 STACKS = {
     "a brick": lambda directory: posix(directory, "a"),
     "a brick with a sidecar": lambda directory: posix(directory, "a", metadata="sidecar"),
-    "a mirror": lambda directory: blame_mirror("mirror", replicas(directory)),
-    "a mirror of mirrors": lambda directory: blame_mirror(
-        "m", [blame_mirror("n", replicas(directory)), blame_mirror("o", replicas(directory, "cd"))]
+    "a mirror": lambda directory: Afr("mirror", replicas(directory)),
+    "a mirror of mirrors": lambda directory: Afr(
+        "m", [Afr("n", replicas(directory)), Afr("o", replicas(directory, "cd"))]
     ),
     "a union": lambda directory: Unify("all", replicas(directory), namespace=posix(directory, "names")),
     "a union of mirrors": lambda directory: Unify(
         "all",
-        [blame_mirror("m", replicas(directory)), blame_mirror("n", replicas(directory, "cd"))],
+        [Afr("m", replicas(directory)), Afr("n", replicas(directory, "cd"))],
         namespace=posix(directory, "names"),
     ),
 }
@@ -141,7 +141,7 @@ async def test_directory_rename_invalidates_cached_paths(stack: str, tmp_path: P
 async def test_paths_resolve_correctly_through_outage_and_heal(tmp_path: Path) -> None:
     a, b = replicas(tmp_path)
     assert isinstance(b, Posix)
-    async with volgraph.open(blame_mirror("mirror", [a, b], self_heal_daemon=False)) as vol:
+    async with volgraph.open(Afr("mirror", [a, b], self_heal_daemon=False)) as vol:
         await vol.mkdir("/d")
         for name in ("written", "removed", "moved"):
             await vol.write_bytes(f"/d/{name}", b"old")
@@ -178,7 +178,7 @@ def test_cached_path_through_unsearchable_directory_fails_with_eacces(copy: str)
 
     async def main(directory: Path) -> list[int]:
         found = []
-        async with volgraph.open(blame_mirror("mirror", replicas(directory, copy))) as vol:
+        async with volgraph.open(Afr("mirror", replicas(directory, copy))) as vol:
             await vol.makedirs("/a/b/c")
             await vol.write_bytes("/a/b/c/x", b"x")
             await vol.stat("/a/b/c/x")
@@ -207,14 +207,18 @@ class Checked(Afr):
     comparisons = 0
 
     def features(self, inherited: Features) -> Features:
-        return super().features(inherited)._replace(resolve=self.checked_resolve)
+        features = super().features(inherited)
+        return features._replace(resolve=features.resolve and partial(self.checked_resolve, features.resolve))
 
-    def checked_resolve(self, call: Call, queries: Sequence[PathQuery], cached: bool) -> ReadyReply[Resolved]:
+    def checked_resolve(
+        self, resolve: Any, call: Call, queries: Sequence[PathQuery], cached: bool
+    ) -> ReadyReply[Resolved]:
         assert cached
-        return ReadyReply([self.compared(call, query) for query in queries])
+        results = zip(queries, resolve(call, queries, cached).value, strict=True)
+        return ReadyReply([self.compared(call, query, found) for query, found in results])
 
-    def compared(self, call: Call, query: PathQuery) -> Iatt | None:
-        found, path = resolve_by_cached_state(self, call, query), query.path
+    def compared(self, call: Call, query: PathQuery, found: Iatt | None) -> Iatt | None:
+        path = query.path
         if found is not None:
             place = Loc(parent=query.parent, name=path.rpartition(b"/")[2]) if path else Loc(query.directory)
             looking: Any = Afr.lookup(self, call, place)
@@ -272,7 +276,7 @@ def test_fast_path_matches_lookup_under_concurrency_and_cancellation(
                 await vol.exists(path)
             lookups = LookupCounter.on(vol.graph.top)
             for path in paths:
-                if await vol.exists(os.path.dirname(path)):
+                if (parent := os.path.dirname(path)) == "/" or await vol.exists(parent):  # the root needs a lookup
                     await vol.exists(path)
             assert lookups.count == 0
 

@@ -13,6 +13,7 @@ import pytest
 
 import volgraph
 from tests.support.follow import NEVER, Site, contents_of, new_disks, populate, tree_of
+from tests.support.rules import blame_mirror
 from tests.support.waiting import until
 from volgraph import Graph, SpecError, Translator
 from volgraph.admin.health import Health
@@ -297,7 +298,7 @@ async def test_stale_replica_neither_deletes_nor_rolls_back():
 
     b = Memory("b", store=site.disks[1])
     a = Client("a", remote_host="lost", remote_port=1, remote_subvolume="a")
-    async with site.open_over(volgraph.translators.Afr("mirror", [a, b])) as volume:
+    async with site.open_over(blame_mirror("mirror", [a, b])) as volume:
         assert await volume.read_bytes("/changed") == b"old"
         report = await volume.heal()
 

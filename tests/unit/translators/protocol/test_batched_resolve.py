@@ -10,7 +10,8 @@ import anyio
 import pytest
 
 import volgraph
-from tests.support.protocol.path_hints import OTHER, A, B, make, path_hint, record_messages, served, with_files
+from tests.support.protocol import path_hints
+from tests.support.protocol.path_hints import OTHER, A, B, make, path_hint, record_messages, with_files
 from tests.support.protocol.simulated import CALL, RawPeer, both_backends, fails, run_with_server
 from volgraph import testing
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Graph, Loc, ProtocolError, Translator, XattropKind
@@ -23,9 +24,10 @@ from volgraph.translators.protocol.wire.xdr import Reader, opaque
 
 PENDING_KEY = "trusted.afr.b"
 WITH_COUNTERS = Call(xdata={PENDING_KEY: 12, "trusted.afr.dirty": 12})
+served = partial(path_hints.served, strict=True)
 
 
-# --- a volume over two servers ---------------------------------------------------------------------------------------
+# --- a strict pair of servers ----------------------------------------------------------------------------------------
 
 
 @both_backends
@@ -251,10 +253,10 @@ async def test_resolve_hides_unsearchable_and_internal_directories(tmp_path):
 
 @pytest.mark.anyio
 @pytest.mark.both_loops
-async def test_file_changed_out_of_band_is_not_resolved(tmp_path):
-    for name in "ab":
+async def test_copy_changed_out_of_band_is_not_resolved(tmp_path):
+    for name in "abc":
         tmp_path.joinpath(name).mkdir()
-    mirror = Afr("mirror", [Posix(name, directory=str(tmp_path / name)) for name in "ab"], self_heal_daemon=False)
+    mirror = Afr("mirror", [Posix(name, directory=str(tmp_path / name)) for name in "abc"], self_heal_daemon=False)
     async with volgraph.open(mirror) as vol:
         for name in ("same", "longer", "replaced", "gone"):
             await vol.write_bytes(f"/{name}", b"old")
@@ -263,8 +265,8 @@ async def test_file_changed_out_of_band_is_not_resolved(tmp_path):
         (tmp_path / "b/new").rename(tmp_path / "b/replaced")
         (tmp_path / "b/gone").unlink()
         queries = [PathQuery(ROOT_GFID, name) for name in (b"same", b"longer", b"replaced", b"gone")]
-        same, *others = await resolve(mirror, Call(), queries)
-        assert (same.size, others) == (3, [None] * 3)
+        same, longer, *others = await resolve(mirror, Call(), queries)
+        assert (same.size, longer.size, others) == (3, 3, [None] * 2)
 
 
 # --- the message -----------------------------------------------------------------------------------------------------

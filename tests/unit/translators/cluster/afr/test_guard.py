@@ -196,16 +196,18 @@ async def test_replica_that_lost_power_does_not_count():
         assert await bench.read("f") == b"123"
 
 
-async def test_eager_lock_ends_when_a_pair_becomes_guarded():
+async def test_pair_stays_guarded_and_stops_needing_both_when_it_becomes_a_site():
     async with stored_mirror(2, post_op_delay=FOREVER) as bench:
-        fd = await miss_a_write(bench, 0)
-        await bench.top.writev(bench.call, fd, b"3", 2)
-        assert not bench.top.mode.is_guarded
+        fd = await bench.open("f", os.O_RDWR)
+        await bench.top.writev(bench.call, fd, b"2", 1)
+        assert (bench.top.mode.is_guarded, bench.top.mode.needs_both) == (True, True)
         bench.top.is_inner = True
         bench.top.update_mode()
-        await bench.top.writev(bench.call, fd, b"4", 3)
+        await bench.top.writev(bench.call, fd, b"3", 2)
 
-        assert contents(bench, fd) == [b"1234", b"1234"]
+        assert (bench.top.mode.is_guarded, bench.top.mode.needs_both) == (True, False)
+        assert [bench.top.replicas.quorum.met({child}) for child in (0, 1)] == [True, False]
+        assert contents(bench, fd) == [b"123", b"123"]
 
 
 # --- syncs of a directory ---------------------------------------------------------------------------------------------
@@ -253,7 +255,7 @@ async def test_stale_replica_is_healed_before_it_counts_for_a_directory_sync():
 
 
 async def test_directory_sync_fails_if_the_only_good_replica_refuses_it():
-    async with stored_mirror(2, strict_writes=False) as bench:
+    async with stored_mirror(2, strict_writes=False, quorum_type="none") as bench:
         with bench.offline(0):
             await bench.mkdir("d")
         await anyio.sleep(1)

@@ -5,12 +5,14 @@ import errno
 import pytest
 
 import volgraph
+from tests.support.waiting import until
 from volgraph.graph import Graph, link
 from volgraph.graph.linking import render
-from volgraph.graph.status import Code
+from volgraph.graph.status import SPEC, Code
+from volgraph.graph.status.text import remedies_of
 from volgraph.sharing.fingerprint import described
 from volgraph.translators import Afr, Client, Memory, Server, Trace, Trash, Unify
-from volgraph.translators.cluster.afr.mirror.mode import Obstacle, Reason
+from volgraph.translators.cluster.afr.mirror.mode import GLUSTERFS_KEYS, Obstacle, Reason
 from volgraph.translators.cluster.afr.mirror.quorum import Quorum
 from volgraph.volspec import SpecError, parse
 
@@ -43,8 +45,8 @@ def warnings_of(stack):
 # --- flat mirrors -----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("replicas", ["abc", "abcd", "abcde"])
-def test_three_or_more_bricks_are_strict(replicas):
+@pytest.mark.parametrize("replicas", ["a", "ab", "abc", "abcd", "abcde"])
+def test_any_number_of_bricks_is_strict(replicas):
     mode = Afr("m", bricks(replicas)).mode
 
     assert (mode.is_strict, mode.strict_reads, mode.laggard_timeout) == (True, True, 0)
@@ -126,7 +128,7 @@ def test_pair_of_pools_needs_overlapping_quorums_unless_it_chooses():
 @pytest.mark.parametrize(
     ("replicas", "options", "reason"),
     [
-        ("ab", {}, "fewer than 3 replicas"),
+        ("ab", {"quorum_type": "auto"}, "option quorum-type"),
         ("abc", {"strict_writes": False}, "option strict-writes off"),
         ("abc", {"quorum_type": "none"}, "option quorum-type"),
     ],
@@ -137,6 +139,165 @@ async def test_error_of_if_version_has_the_reason_and_the_remedy(replicas, optio
             await vol.put("/f", b"", if_version=None)
 
     assert raised.value.errno == errno.EOPNOTSUPP
+
+
+# --- pairs ------------------------------------------------------------------------------------------------------------
+
+BOTH, EITHER, FIRST = Quorum(2, 2), Quorum(2, 1), Quorum(2, 2, tie_break=True)
+GLUSTERD = {"pending_names": ("x", "y")}
+CONVERT, FORGET_B = ("volgraph", "convert", SPEC), ("volgraph", "forget", SPEC, "b")
+
+
+@pytest.mark.parametrize("chosen", [{}, {"strict_writes": True}], ids=str)
+@pytest.mark.parametrize("count", [None, 2])
+def test_strict_pair_has_a_tiebreaker_unless_its_quorum_is_fixed(count, chosen):
+    fixed = {} if count is None else {"quorum_type": "fixed", "quorum_count": count}
+    mode = (mirror := Afr("m", bricks("ab"), **chosen, **fixed)).mode
+
+    assert (mode.is_strict, mode.quorum, mode.has_tiebreaker, mode.needs_both) == (True, BOTH, not fixed, False)
+    assert warnings_of(mirror) == []
+
+
+@pytest.mark.parametrize("replicas", ["a", "abc"])
+def test_other_counts_have_no_tiebreaker_and_no_need_for_both(replicas):
+    assert not Afr("m", bricks(replicas)).mode.has_tiebreaker
+    assert not Afr("m", bricks(replicas), strict_writes=False).mode.needs_both
+
+
+@pytest.mark.parametrize(
+    ("options", "key", "quorum"),
+    [
+        ({"quorum_type": "none"}, "quorum-type", EITHER),
+        ({"quorum_type": "auto"}, "quorum-type", FIRST),
+        ({"quorum_type": "fixed", "quorum_count": 1}, "quorum-count", EITHER),
+    ],
+)
+def test_weaker_quorum_gives_a_pair_the_blame_rules_and_a_warning(options, key, quorum):
+    mode = (mirror := Afr("m", bricks("ab"), **options)).mode
+
+    assert (mode.obstacle, mode.quorum) == (Obstacle(Reason.OPTION, key), quorum)
+    assert (mode.is_guarded, mode.has_tiebreaker, mode.needs_both) == (quorum.overlaps, False, False)
+    assert any(f"because it has option {key}" in each for each in warnings_of(mirror))
+    with pytest.raises(SpecError, match=key):
+        warnings_of(Afr.recommended("m", bricks("ab"), **options))
+
+
+def stored(**options):
+    mirror = Afr("m", bricks("ab"), **options)
+    mirror.assume_stored()
+    return mirror
+
+
+BLAME_PAIRS = {
+    "stored": stored,
+    "glusterd": lambda **options: Afr("m", bricks("ab"), **GLUSTERD, **options),
+    "layered": lambda **options: Afr("m", [Memory("a"), Trash("b", bricks("c"))], **options),
+    "option": lambda **options: Afr("m", bricks("ab"), favorite_child_policy="newest", **options),
+    "opted out": lambda **options: Afr("m", bricks("ab"), strict_writes=False, **options),
+}
+
+
+@pytest.mark.parametrize("kind", BLAME_PAIRS)
+def test_flat_pair_under_the_blame_rules_needs_both_replicas(kind):
+    mode = (mirror := BLAME_PAIRS[kind]()).mode
+
+    assert (mode.is_strict, mode.quorum, mode.has_tiebreaker, mode.needs_both) == (False, BOTH, False, True)
+    assert mode.is_guarded == (kind != "opted out")
+    assert mirror.weaker_rules().message.endswith(", so it needs both replicas")
+
+
+@pytest.mark.parametrize(("quorum_type", "quorum"), [("none", EITHER), ("auto", FIRST)])
+@pytest.mark.parametrize("kind", BLAME_PAIRS)
+def test_quorum_type_ends_the_need_for_both_replicas(kind, quorum_type, quorum):
+    mirror = BLAME_PAIRS[kind](quorum_type=quorum_type)
+
+    assert (mirror.mode.quorum, mirror.mode.needs_both) == (quorum, False)
+    assert "needs both" not in mirror.weaker_rules().message
+
+
+def test_first_replica_of_a_stacked_pair_may_serve_alone():
+    top = tree({"favorite_child_policy": "newest"})
+    stacked = [top, top.children[0], Afr("m", [pool("abc"), Memory("d")])]
+
+    assert [(each.mode.quorum, each.mode.needs_both) for each in stacked] == [(FIRST, False)] * 3
+
+
+@pytest.mark.parametrize("value", ["on", "off"])
+def test_wait_for_peer_is_accepted_and_changes_nothing(value):
+    text = volgraph.to_spec(plain := Afr("m", map(client, "ab"))).to_vol()
+    graph = link(parse(text.replace("type cluster/afr", f"type cluster/afr\n option wait-for-peer {value}")))
+
+    assert graph.top.mode == plain.mode
+    assert len(graph.warnings) == 1
+    assert "wait-for-peer" in str(graph.warnings[0])
+
+
+async def used_bricks(glusterfs_key=None, **options):
+    """Return the bricks of a pair that has stored `/f` under the blame rules. `b` has the given xattr on its root."""
+    async with volgraph.open(Afr("m", used := bricks("ab"), strict_writes=False, **options)) as vol:
+        await vol.write_bytes("/f", b"old")
+        if glusterfs_key:
+            used[1].store.root.xattrs[glusterfs_key] = bytes(16)
+    return [Memory(brick.name, store=brick.store) for brick in used]
+
+
+async def refusal_without_b(mirror):
+    """Return the hints of the error with which a pair refuses reads and writes while `b` is offline."""
+    async with volgraph.open(mirror) as vol:
+        assert await vol.read_bytes("/f") == b"old"
+        assert not vol.status().has(Code.NEEDS_BOTH)
+        mirror.children[1].crash()
+        for call in lambda: vol.read_bytes("/f"), lambda: vol.mkdir("/d"):
+            with pytest.raises(OSError, match="a cannot serve without b") as refused:
+                await call()
+            assert refused.value.errno == errno.ENOTCONN
+        assert vol.status().has(Code.NEEDS_BOTH)
+        mirror.children[1].restart()
+        await until(lambda: mirror.replicas.all_online)
+        await vol.mkdir("/d")
+    return remedies_of(refused.value)
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("options", [{}, {"strict_writes": False}], ids=str)
+async def test_pair_that_needs_both_names_the_safe_remedies_first(options):
+    back, convert, either, forget = await refusal_without_b(Afr("m", await used_bricks(), **options))
+
+    assert back.purpose == "bring b back online"
+    assert (convert.argv, "remove that option" in convert.purpose) == (CONVERT, bool(options))
+    assert "stale reads and split-brain, add `option quorum-type none`" in either.purpose
+    assert (forget.argv, forget.purpose) == (FORGET_B, "only if b is lost for good")
+
+
+@pytest.mark.anyio
+async def test_pair_of_glusterd_is_offered_only_quorum_options():
+    _, first, either = await refusal_without_b(Afr("m", await used_bricks(**GLUSTERD), **GLUSTERD))
+
+    assert "quorum-type auto (in GlusterFS, cluster.quorum-type)" in first.purpose
+    assert "stale reads and split-brain, set it to none" in either.purpose
+    assert not any((first.argv, either.argv))
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("key", GLUSTERFS_KEYS)
+async def test_sign_of_glusterfs_puts_a_condition_on_the_conversion(key):
+    mirror = Afr("m", await used_bricks(key))
+
+    _, convert, either, _ = await refusal_without_b(mirror)
+
+    assert (mirror.mode.obstacle, mirror.mode.needs_both) == (Obstacle(Reason.GLUSTERFS, "b"), True)
+    assert "only if GlusterFS will never use the bricks again" in convert.purpose
+    assert "option quorum-type none" in either.purpose
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("offline", [0, 1])
+async def test_stored_pair_fails_over_with_the_option_that_its_hint_names(offline):
+    async with volgraph.open(mirror := Afr("m", await used_bricks(), quorum_type="none")) as vol:
+        mirror.children[offline].crash()
+        await vol.write_bytes("/f", b"new")
+
+        assert await vol.read_bytes("/f") == b"new"
 
 
 # --- trees ------------------------------------------------------------------------------------------------------------
@@ -199,7 +360,7 @@ def test_site_with_other_rules_keeps_the_tree_which_is_guarded(left):
 
     assert (names(top.children), top.mode.obstacle) == (["left", "right"], Obstacle(Reason.INNER_MIRROR, "left"))
     assert top.mode.is_guarded
-    assert top.children[1].mode.is_guarded
+    assert top.children[1].is_strict
 
 
 def test_exported_site_keeps_running():
@@ -209,7 +370,7 @@ def test_exported_site_keeps_running():
     )
 
     assert top.mode.obstacle == Obstacle(Reason.EXPORTED_SITE, "left")
-    assert link(volgraph.to_spec(server)).node("left").mode.is_guarded
+    assert link(volgraph.to_spec(server)).node("left").is_strict
 
 
 def test_leaf_in_two_sites_is_refused():

@@ -57,5 +57,5 @@ def test_linking_replica_without_journal_warns_but_succeeds():
     ]
     text = "".join(f"volume {name}\n type {kind}\n {below}\nend-volume\n" for name, kind, below in volumes)
 
-    warning, _misplaced = link(parse(text), {"features/demanding": Demanding}).warnings
-    assert "replica spread does not keep the journal" in str(warning)
+    warnings = link(parse(text), {"features/demanding": Demanding}).warnings
+    assert sum("replica spread does not keep the journal" in str(each) for each in warnings) == 1

@@ -67,8 +67,7 @@ def _outcome(reply: int | str) -> Outcome[Written]:
     ("kind", "count", "children", "enough", "too_few"),
     [
         ("none", 1, 2, [{0}, {1}], [NO_COPY]),
-        ("", 1, 2, [{0}, {1}], [NO_COPY]),
-        ("", 1, 3, [{0, 1}, {1, 2}], [{0}, {2}]),
+        ("auto", 1, 3, [{0, 1}, {1, 2}], [{0}, {2}]),
         ("fixed", 2, 2, [{0, 1}], [{0}, {1}]),
         ("auto", 1, 2, [{0}, {0, 1}], [{1}]),
         ("auto", 1, 4, [{0, 3}, {1, 2, 3}], [{1, 2}, {0}]),
@@ -112,7 +111,7 @@ def test_identical_error_on_all_replicas_blames_none() -> None:
 
 
 def test_differing_entry_errors_return_good_replicas_error_without_blame() -> None:
-    verdict = judge(outcomes("ENOTEMPTY", "EEXIST", "ENOENT"), {0, 1}, quorum_of("", 1, 3))
+    verdict = judge(outcomes("ENOTEMPTY", "EEXIST", "ENOENT"), {0, 1}, quorum_of("auto", 1, 3))
 
     assert verdict.error is not None
     assert (verdict.error.errno, verdict.blame, verdict.outcome_unknown) == (errno.EEXIST, NO_COPY, False)
@@ -126,7 +125,8 @@ def test_differing_entry_errors_return_good_replicas_error_without_blame() -> No
 def test_mixed_failures_without_quorum_give_unknown_outcome(
     replies: tuple[int | str, ...],
 ) -> None:
-    verdict = judge(outcomes(*replies), range(len(replies)), quorum_of("", 1, len(replies)))
+    quorum = quorum_of("auto" if len(replies) > 2 else "none", 1, len(replies))
+    verdict = judge(outcomes(*replies), range(len(replies)), quorum)
 
     assert verdict.error is not None
     assert verdict.outcome_unknown
@@ -141,8 +141,8 @@ def test_success_on_only_stale_replica_is_an_error() -> None:
 
 
 def test_enospc_below_quorum_states_required_replica_count() -> None:
-    one_offline = judge(outcomes(4, "ENOSPC", ""), {0, 1}, quorum_of("", 1, 3))
-    all_full = judge(outcomes("ENOSPC", "ENOSPC"), {0, 1}, quorum_of("", 1, 2))
+    one_offline = judge(outcomes(4, "ENOSPC", ""), {0, 1}, quorum_of("auto", 1, 3))
+    all_full = judge(outcomes("ENOSPC", "ENOSPC"), {0, 1}, quorum_of("none", 1, 2))
 
     assert one_offline.error is not None
     assert all_full.error is not None

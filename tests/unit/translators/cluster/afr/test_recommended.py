@@ -23,7 +23,7 @@ def test_keywords_add_options():
     assert len(mirror.children) == 5
 
 
-def test_two_sites_of_two_are_enough_replicas():
+def test_tree_of_two_sites_is_strict():
     assert Afr.recommended("top", [Afr(site, map(Memory, site)) for site in ("ab", "cd")]).is_strict
 
 
@@ -34,10 +34,15 @@ def test_subclass_builds_its_own_class():
     assert type(Own.recommended("mirror", map(Memory, "abc"))) is Own
 
 
-@pytest.mark.parametrize("replicas", ["", "a", "ab"])
-def test_fewer_than_three_replicas_are_refused(replicas):
-    with pytest.raises(ValueError, match="at least 3"):
-        Afr.recommended("mirror", map(Memory, replicas))
+def test_pair_is_strict_and_has_a_tiebreaker():
+    mode = Afr.recommended("mirror", map(Memory, "ab")).mode
+
+    assert (mode.is_strict, mode.has_tiebreaker, mode.may_fall_back) == (True, True, False)
+
+
+def test_mirror_without_replicas_is_refused():
+    with pytest.raises(volgraph.SpecError, match="at least 1 subvolume"):
+        volgraph.to_spec(Afr.recommended("mirror", []))
 
 
 @pytest.mark.parametrize("children", ["abc", Memory("a"), ["a", "b", "c"]], ids=["text", "node", "names"])

@@ -380,6 +380,7 @@ end-volume
 volume both
     type cluster/afr
     option self-heal-daemon off
+    option quorum-type none
     subvolumes local photos-replicate-0-watched
 end-volume
 """

@@ -21,7 +21,6 @@ from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, Graph, Loc, NewAttributes, ParentDown, fail
 from volgraph.graph.runtime import tasks
 from volgraph.translators.cluster.afr.default.txn import change as change_module
-from volgraph.translators.cluster.afr.default.txn import dir_write as names_module
 from volgraph.translators.cluster.afr.default.txn.transaction import Transaction
 from volgraph.translators.storage.memory import Memory
 
@@ -233,7 +232,6 @@ async def test_internal_bug_releases_locks_and_keeps_dirty_flag(
 
         with monkeypatch.context() as patch, anyio.fail_after(5):
             patch.setattr(change_module, "unanimous", mock.Mock(side_effect=ZeroDivisionError("the bug")))
-            patch.setattr(names_module, "plain_reply", mock.Mock(side_effect=ZeroDivisionError("the bug")))
             if not late:
                 gate.open()
             async with anyio.create_task_group() as group:
