@@ -25,8 +25,8 @@ from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import Code, Remedy, refusal, remedies_of
 from volgraph.graph.status.diagnosis import quarantines, retried
 from volgraph.graph.status.probe import query
+from volgraph.graph.status.problems import ExplainsRules
 from volgraph.graph.status.tree import nodes_of, with_served
-from volgraph.translators.storage.strict_mode import ModeUser
 
 from .health import on_server
 
@@ -128,7 +128,8 @@ def _require_mergeable(replica: Translator) -> None:
     """Raise ENOTEMPTY if a strict mirror would overwrite a used disk whose files the operator expects to be merged."""
     name = replica.name
     for mirror in replica.parents:
-        problem = quarantines(mirror).get(name) if isinstance(mirror, ModeUser) and mirror.is_strict else None
+        is_strict = isinstance(mirror, ExplainsRules) and mirror.weaker_rules() is None
+        problem = quarantines(mirror).get(name) if is_strict else None
         if problem is not None and problem.code != Code.BLANK:
             raise refusal(
                 errno.ENOTEMPTY,
