@@ -128,7 +128,7 @@ async def test_refusal_is_quick_names_the_remedies_and_ends_by_itself(servers):
         with within(5), raises(errno.ENOTCONN) as refused:
             await volume.read_bytes("f")
         assert "waits for a" in str(refused.value)
-        back, anyway = remedies_of(refused.value)
+        back, *_, anyway = remedies_of(refused.value)
         assert "bring a back" in back.purpose
         assert "given up" in anyway.purpose
         assert anyway.argv[1:3] == ("accept", "--anyway")
@@ -299,8 +299,99 @@ def test_removed_open_file_works_through_one_failover_and_is_never_stale(is_sile
             await fail(servers, "a")
             with raises(host.EBADFD):
                 await file.pread(3, 0)
+            with raises(host.EBADFD):
+                await file.close()
 
     simulate(scenario)
+
+
+@pytest.mark.parametrize("is_made_before", [False, True])
+def test_temporary_file_outlasts_the_return_of_a_replica_that_lacks_it(is_made_before):
+    async def scenario(servers):
+        async with servers.opened() as volume:
+            await servers.do("" if is_made_before else "!b")
+            file = await volume.open("t", "x+b")
+            await volume.unlink("t")
+            await anyio.sleep(SETTLE_SECONDS)
+            await servers.do("!b" if is_made_before else "")
+            await file.pwrite(b"tmp", 0)
+            await servers.do("+b", 2 * SETTLE_SECONDS)
+            assert (servers.grants(), await file.pread(3, 0)) == (PAIRED, b"tmp")
+            await file.pwrite(b"w", 1)
+            assert (await file.pread(3, 0), (await volume.health()).verdict) == (b"twp", "healthy")
+            await file.close()
+            await volume.heal()
+            assert await volume.listdir("/") == ["f"]
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("name", "ab")
+def test_file_lock_survives_a_reset_connection_and_keeps_a_waiter_out(name):
+    async def scenario(servers):
+        async def wait_and_write(rival):
+            async with rival.open("f", "r+b") as file, file.lock():
+                await file.write(b"two")
+
+        async with servers.opened() as rival, servers.opened("other") as volume, anyio.create_task_group() as tasks:
+            async with volume.open("f", "r+b") as file, file.lock():
+                tasks.start_soon(wait_and_write, rival)
+                await anyio.sleep(0.5)
+                servers.network.cut("other", name)
+                await anyio.sleep(SETTLE_SECONDS)
+                assert await file.pread(3, 0) == b"old"
+                await file.write(b"one")
+            await anyio.sleep(SETTLE_SECONDS)
+            assert await volume.read_bytes("f") == b"two"
+
+    simulate(scenario)
+
+
+@simulated
+async def test_lock_is_lost_if_a_silent_replica_has_served_alone(servers):
+    async with servers.opened() as rival, servers.opened("other") as volume:
+        with raises(host.EBADFD):
+            async with volume.open("f", "r+b") as file, file.lock():
+                await anyio.sleep(3)
+                servers.network.partition("other", "b")
+                lose_link(servers, "client", "a")
+                for ends in servers.network._between("other", "b"):  # as in a reboot, of which `other` hears nothing
+                    next(end for end in ends if end.host == "b").broken(errno.ECONNRESET)
+                await anyio.sleep(0.2)
+                async with rival.open("f", "r+b") as rivals, rivals.lock(wait=False):
+                    await rivals.write(b"new")
+                servers.network.mend("client", "a")
+                await anyio.sleep(3)
+                await file.write(b"bad")
+        servers.network.mend()
+        assert await rival.read_bytes("f") == b"new"
+
+
+@simulated
+async def test_client_that_needs_both_loses_a_lock_with_either(servers):
+    async with servers.opened(quorum_type="fixed", quorum_count=2) as volume:
+        with raises(host.EBADFD):
+            async with volume.open("f", "r+b") as file, file.lock():
+                await servers.do("!b +b")
+
+
+@simulated
+async def test_lock_block_of_a_refused_client_ends_with_an_error(servers):
+    async with servers.opened(), servers.opened("other") as volume:
+        with raises(host.EBADFD):
+            async with volume.open("f", "r+b") as file, file.lock():
+                lose_link(servers, "client", "b")
+                lose_link(servers, "other", "a")
+                await anyio.sleep(SETTLE_SECONDS)
+
+
+@simulated
+async def test_refusal_names_the_host_of_an_unspent_ticket(servers):
+    await servers.do("-b")
+    async with servers.opened("other") as volume:
+        with raises(errno.ENOTCONN) as refused:
+            await volume.read_bytes("f")
+        assert "a client of client has the ticket" in remedies_of(refused.value)[1].purpose
 
 
 # --- the ticket -------------------------------------------------------------------------------------------------------

@@ -181,7 +181,9 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
     def log_missing(self) -> None:
         reasons = {child.name: child.down_reason or "no reply yet" for child in self.afr.children}
         if (waiting := self.afr.tiebreaker.waiting) is not None:
-            reasons[waiting.name] = waiting_for_peer(self.afr.replicas.names, waiting.index).message
+            reasons[waiting.name] = waiting_for_peer(
+                self.afr.tiebreaker, self.afr.replicas.names, waiting.index
+            ).message
         self.afr.offline_log.log_missing(self.afr.kept_out, reasons.__getitem__)
 
     async def prepare_eject(self, name: str) -> None:
@@ -193,7 +195,7 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
             if (problem.node, problem.code) == (name, Reject.UNKNOWN_NAME):
                 raise refusal(errno.ENODATA, f"{name} is not accepted: {problem.message}", *problem.remedies)
         if (waiting := self.afr.tiebreaker.waiting) is not None and waiting.name == name:
-            problem = waiting_for_peer(self.afr.replicas.names, waiting.index)
+            problem = waiting_for_peer(self.afr.tiebreaker, self.afr.replicas.names, waiting.index)
             raise refusal(errno.ENODATA, f"{name} is not accepted: {problem.message}", *problem.remedies)
         _require_own_place(self.afr, name)
         self.afr.protocol.check_accept(name)

@@ -125,7 +125,8 @@ def mode_of(afr: AfrOptions, obstacle: Obstacle | None, is_stacked: bool) -> Mir
     # Rule M7: nothing above a site can see that its only online replica is stale.
     kind = afr.quorum_type or ("auto" if may_guard or count > 2 else "none")
     quorum = Quorum(count, count) if needs_both else quorum_of(kind, afr.quorum_count, count)
-    is_guarded = may_guard and quorum.overlaps
+    # A pair that needs both has every acknowledged change on each, and the guard would stop it for one suspect copy.
+    is_guarded = may_guard and quorum.overlaps and not needs_both
     return MirrorMode(
         choice,
         obstacle,

@@ -68,6 +68,8 @@ class AfrSettings(AfrOptions, ModeUser, ExplainsRules):
 
     _is_stacked: bool = attrs.field(init=False, default=False)
     """Whether the mirror is known to be a site, or to have a cluster as a replica."""
+    _is_flattened: bool = attrs.field(init=False, default=False)
+    """Whether it is a site that the mirror above has replaced with its leaves, at least until a fallback."""
     mode: MirrorMode = attrs.field(init=False, default=attrs.Factory(lambda afr: afr._propose(), takes_self=True))
     """It comes last, because it depends on all options."""
 
@@ -82,6 +84,9 @@ class AfrSettings(AfrOptions, ModeUser, ExplainsRules):
         obstacle = obstacle_of(self, leaves)
         if leaves != written and obstacle is None and choice_of(self) is not Choice.REFUSED:
             self.children, self._sites = leaves, written
+            for site in sites_of(self):
+                if isinstance(site, AfrSettings):
+                    site._is_flattened = True
         if len(written) > 1:
             for node in [node for child in written for node in children_first(child)] + sites_of(self):
                 if isinstance(node, AfrSettings):
@@ -121,6 +126,7 @@ class AfrSettings(AfrOptions, ModeUser, ExplainsRules):
     def downgrade(self) -> Problem | None:
         """Return `weaker_rules` if the spec does not ask for them, unless the mirror above reports the whole tree."""
         is_reported = any(isinstance(each, AfrSettings) and is_downgrade(each.mode) for each in self.parents)
+        is_reported |= self._is_flattened
         return self.weaker_rules() if is_downgrade(self.mode) and not is_reported else None
 
     @property

@@ -27,6 +27,10 @@ class Tiebreaker:
         """Return whether these replicas, which are no quorum, may become one without the other."""
         return False
 
+    def ways_to_ticket(self, replica: int) -> Sequence[Remedy]:
+        """Return how the replica that is `waiting` may still get the grant without a loss."""
+        return ()
+
     def members_changed(self) -> None:
         return
 
@@ -48,11 +52,12 @@ class Tiebreaker:
         return ()
 
 
-def waiting_for_peer(names: Sequence[str], replica: int) -> Problem:
+def waiting_for_peer(tiebreaker: Tiebreaker, names: Sequence[str], replica: int) -> Problem:
     name, peer = names[replica], names[1 - replica]
     risk = f"changes that only {peer} has are given up; keep {peer} off until all clients reach {name}"
     remedies = (
         Remedy(f"bring {peer} back online; clients then continue by themselves"),
+        *tiebreaker.ways_to_ticket(replica),
         Remedy.run(f"only if you cannot wait, to let {name} serve alone ({risk})", "accept", name, "--anyway"),
     )
     fact = f"it waits for {peer}, which may have newer data"

@@ -14,6 +14,7 @@ import errno
 import math
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
+from functools import partial
 from typing import NamedTuple
 
 import attrs
@@ -34,12 +35,14 @@ from ..mirror import superblock
 from ..mirror.assembly import Assembly
 from ..mirror.lock_types import InodeLock
 from ..mirror.locks.held import HeldLocks, held
+from ..mirror.locks.open_fds import OpenFd
 from ..mirror.members import Member, Reject
 from ..mirror.query import query, unchecked_error
 from ..mirror.superblock import ID_BYTES, NO_ID, Tiebreak, TiebreakKind
 from ..mirror.tiebreaker import Tiebreaker
+from .copying import add_placeholders
 from .healer import StrictHealer
-from .transaction import Holds
+from .transaction import Holds, Transaction
 
 log = get_logger("afr")
 
@@ -135,13 +138,21 @@ class TicketTiebreaker(Tiebreaker):
         online = frozenset(self._members.online)
         if self._survivor is not None and self._survivor not in online:  # rule P4: it has ended with the connection
             self._set_survivor(None)
-        if self._survivor is None and self._members.admitted == BOTH:
-            self._afr.application_locks.lose_unless_on(BOTH)  # rule P8a: the returning one may have had the grant
         if online != self._online and not self._is_closed:
             self._online, self.settled = online, False
             if len(online) == 1 and self._survivor is None:
                 self._begin_decision()
             self._wake()
+        if self._survivor is None:
+            self._judge_locks()
+
+    def _judge_locks(self) -> None:
+        """Rule P8a: an fcntl lock that one replica has dropped needs a permit on the other, even if both are back."""
+        locks = self._afr.application_locks
+        if self._afr.fencing.deciding is None:
+            locks.lose_unless_on(BOTH)
+        elif lacking := locks.lacking():
+            self._failed = lacking
 
     async def decide(self, errors: Mapping[int, OSError]) -> None:
         """Rule P5: seek a grant if exactly one disk has failed."""
@@ -228,6 +239,7 @@ class TicketTiebreaker(Tiebreaker):
         if usable == BOTH and self._survivor is None:
             self._expect(min(root.record.number + (not root.record.is_granted) for root in roots.values()))
         if granted and usable == BOTH and not self._is_dry_run and await self._has_caught_up(roots):
+            await self._copy_removed_files()
             await self._release_permit()
             return await self._issue_ticket()
         if self._survivor is not None:
@@ -375,6 +387,13 @@ class TicketTiebreaker(Tiebreaker):
         is_refused = len(filled) == 1 and not has_quorum and self._afr.fencing.deciding is None
         return self._members[min(filled)] if is_refused else None
 
+    def ways_to_ticket(self, replica: int) -> Sequence[Remedy]:
+        record = self._known(replica)
+        if record.ticket == NO_ID or not record.is_durable or record.holder == self._host_tickets.holder:
+            return ()
+        name = self._members[replica].name
+        return [Remedy(f"if {name} has missed nothing, a client of {record.holder} has the ticket: start one there")]
+
     async def force(self, replica: int) -> None:
         """Rule P7: give a replica the grant without the ticket."""
         afr = self._afr
@@ -426,12 +445,17 @@ class TicketTiebreaker(Tiebreaker):
             await afr.fencing.ask(replica, synced)
             is_next = root.record.number == self._next_grant and root.record.kind is TiebreakKind.GRANTED
             await self._lose_removed_files(replica, self._older_fds if is_next else {*afr.files.open_fds})
+            # A peer that is fenced, or about to be, may have dropped this client's locks long ago.
+            needs_peer = not is_next and afr.application_locks.held
+            has_stayed_on_both = needs_peer and (await self._read(self._members.online)).keys() == BOTH
             if departures != self._members[replica].departures or replica not in self._members.online:
                 return
             if is_next:  # rule P8a: no other client can have taken a lock that has stayed on the survivor
                 afr.application_locks.lose_unless_on([replica])
+            elif has_stayed_on_both:
+                afr.application_locks.lose_unless_on(BOTH)
             else:
-                afr.application_locks.lose_unless_on(BOTH)  # only one that has stayed on both
+                afr.application_locks.lose_all()
             self._expect(root.record.number)
             self._serve_alone(replica)
         finally:
@@ -460,6 +484,25 @@ class TicketTiebreaker(Tiebreaker):
                 afr.files.lose(fd, f"its file was removed, and {self._members[replica].name} may lack changes to it")
 
         await run_concurrently(check, [fd for fd in afr.files.open_fds if fd in fds and not fd.is_dir])
+
+    async def _copy_removed_files(self) -> None:
+        """Rule P6a: give each removed, open file a placeholder on the other replica, or it would have no quorum."""
+        afr = self._afr
+
+        async def add_placeholder(fd: Fd, slot: OpenFd, transaction: Transaction) -> None:
+            await add_placeholders(await self._healer.recovery.settle(transaction, fd.gfid))
+            await afr.files.reopen(fd, slot, again=True)  # that keeps it after the next sweep
+
+        async def copy(fd: Fd) -> None:
+            slot: OpenFd | None = fd.slots.get(afr)
+            if slot is not None and slot.missing and not slot.lost and not fd.is_dir:
+                await afr.files.reopen(fd, slot, again=True)
+                if slot.missing:
+                    with best_effort(log):  # one descriptor must not keep the pair from failing over
+                        await self._holds.run({fd.gfid: None}, partial(add_placeholder, fd, slot))
+
+        if self._survivor is not None:
+            await run_concurrently(copy, [*afr.files.open_fds])
 
     @property
     def _may_release_permit(self) -> bool:
@@ -497,6 +540,8 @@ class TicketTiebreaker(Tiebreaker):
         if self._usable != BOTH or is_unused:  # other problems say that
             return ()
         roots, errors = await self._read_or_fail(BOTH)
+        if self._usable != BOTH:  # this query has found a replica offline
+            return ()
         if errors:
             raise unchecked_error(afr, errors)
         heal = Remedy.run("before you stop a replica", "heal")

@@ -256,9 +256,18 @@ class ApplicationLocks:
         for lock in self.held:
             self._dropped_by(lock, child)
 
+    def lacking(self) -> frozenset[int]:
+        """Return the replicas, online or not, that lack one of the locks."""
+        return frozenset(child for lock in self.held for child in self._all_children - lock.on)
+
     def lose_unless_on(self, children: Collection[int]) -> None:
         for lock in self.held:
             if self.held.holds(lock) and not lock.on.issuperset(children):
+                self._lost(lock)
+
+    def lose_all(self) -> None:
+        for lock in self.held:
+            if self.held.holds(lock):
                 self._lost(lock)
 
     def changed(self, child: int) -> None:
@@ -317,7 +326,10 @@ class ApplicationLocks:
 
     def _free_elsewhere(self, on: frozenset[int]) -> bool:
         """Return whether the other replicas are a quorum, from which another client could acquire the lock."""
-        return self._afr.replicas.quorum.met(self._all_children - on)
+        mode, others = self._afr.mode, self._all_children - on
+        if mode.is_strict and len(self._all_children) == 2 and not mode.has_tiebreaker:
+            return bool(others)  # rule P8a: a client with another spec may use either alone
+        return self._afr.replicas.quorum.met(others)
 
     def _lost(self, lost: FdLock) -> None:
         """Handle a lost lock: make its fd fail from now on, and release all locks held through that fd."""
@@ -378,6 +390,7 @@ class ApplicationLocks:
         """Reacquire an fd's locks on those of `children` that lack them. Return the ones that now hold them all."""
         for lock in self.held.through(fd):
             owner = FileLockOwner(lock.client, lock.owner, fd.gfid)
+            await self._afr.fencing.until_decided()  # rule P8a: the lock may turn out to be lost
             await self._until_reacquired(owner)
             wanted = children - lock.on - self._in_use(owner)
             if wanted and self.held.holds(lock):
