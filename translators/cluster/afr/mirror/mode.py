@@ -9,7 +9,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum, auto
 
-import attrs
 from attrs import frozen
 
 from volgraph.graph import State, Translator, Xdata, children_first
@@ -288,7 +287,7 @@ def ways_to_fail_over(mode: MirrorMode) -> Sequence[Remedy]:
         first = "to let the first brick serve alone, set quorum-type auto (in GlusterFS, cluster.quorum-type)"
         return Remedy(first), Remedy(f"to let either serve alone, {price}, set it to none")
     _, *remedies = _explanation(mode.obstacle)
-    strict = [attrs.evolve(each, purpose=f"once both are online, {each.purpose}") for each in remedies]
+    strict = [Remedy(f"once both are online, {each.purpose}", CONVERT) if each.argv else each for each in remedies]
     return *strict, Remedy(f"or, to let either replica serve alone {price}, add `option quorum-type none` to {SPEC}")
 
 
