@@ -11,6 +11,7 @@ from unittest import mock
 from tests.proofs.mutants.detectors import Mutant
 from tests.support.simulation.schedules import failures, without_plain_reads
 from volgraph.graph import ROOT_GFID, Loc
+from volgraph.translators.cluster.afr.mirror.quorum import Quorum
 from volgraph.translators.cluster.afr.strict import names, rules
 from volgraph.translators.cluster.afr.strict.changes import Change
 from volgraph.translators.cluster.afr.strict.copying import Copier, find
@@ -135,7 +136,7 @@ STRICT = (
     Mutant(
         "S01",
         "a transaction continues on a minority",
-        wrapping(rules, "is_majority", lambda real, count, replicas: real(count + 1, replicas)),
+        wrapping(Quorum, "met", lambda _, quorum, present: len(present) + 1 >= quorum.count),
         by_schedule("abc: write d/x, bc<writev; bc: read d/x"),
     ),
     Mutant(

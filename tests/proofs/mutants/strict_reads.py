@@ -177,8 +177,8 @@ def searching_as_if(change):
 
 
 def witnessing_as_if(change):
-    def witnesses(real, copies, replicas):
-        return real({replica: change(copy) for replica, copy in copies.items()}, replicas)
+    def witnesses(real, copies, quorum):
+        return real({replica: change(copy) for replica, copy in copies.items()}, quorum)
 
     return wrapping(rules, "directory_witnesses", witnesses)
 
@@ -232,16 +232,20 @@ async def ask_only_the_first(real, reader, call, gfid, ask, readers, asked):
 
 
 def confirming_without(field):
-    def confirms(real, replica, copy, listed, after, replicas):
+    def confirms(real, replica, copy, listed, after, quorum):
         alike = {each: summary._replace(**{field: getattr(listed, field)}) for each, summary in after.items()}
-        return real(replica, copy, listed, alike, replicas)
+        return real(replica, copy, listed, alike, quorum)
 
     return wrapping(rules, "confirms_entry", confirms)
 
 
-def readable_if_settled(real, copies, replicas, is_dir):
-    found = real(copies, replicas, is_dir)
-    return found if not is_dir or rules.is_majority(len(found), replicas) else frozenset()
+def readable_if_settled(real, copies, quorum, is_dir):
+    found = real(copies, quorum, is_dir)
+    return found if not is_dir or quorum.met(found) else frozenset()
+
+
+def is_shared_without_quorum(_, afr, answers, needed):
+    return len(answers) >= needed and len(set(answers.values())) == 1
 
 
 async def lookup_unconditionally(reader, call, loc):
@@ -389,13 +393,13 @@ LOOKUPS = (
     Mutant(
         "SR20",
         "a minority of clean directories answers",
-        wrapping(rules, "replies_needed", lambda real, conditions, count: real(conditions, count) - 1),
+        wrapping(lookups, "_is_shared", is_shared_without_quorum),
         by_schedule("bc: create y, create x, bc<create#2; 1 ab: lookup y"),
     ),
     Mutant(
         "SR21",
         "the answers need not agree",
-        wrapping(lookups, "_is_shared", lambda _, answers, needed: len(answers) >= needed),
+        wrapping(lookups, "_is_shared", lambda real, afr, answers, needed: real(afr, dict.fromkeys(answers), needed)),
         by_schedule("bc: create y; 1 ab: lookup y"),
     ),
     Mutant(

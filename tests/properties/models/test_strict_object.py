@@ -157,6 +157,6 @@ def test_random_walks_find_a_removed_clause(name):
 
 
 def test_rules_that_refuse_a_majority_are_a_violation(monkeypatch):
-    monkeypatch.setattr(rules, "has_quorum", lambda copies, replicas: len(copies) == replicas)
+    monkeypatch.setattr(rules, "has_quorum", lambda copies, quorum: len(copies) == quorum.children)
 
     assert exhaust(Model()).violation == UNAVAILABLE

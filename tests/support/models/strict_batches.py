@@ -39,9 +39,9 @@ class BatchModel(Model):
         """The comparison reads every copy, so all must still be locked."""
         writer = state.writers[who]
         copies = writer.members()
-        if not rules.may_batch(copies, self.replicas) or not all(writer.links[at].locked for at in copies):
+        if not rules.may_batch(copies, self.quorum) or not all(writer.links[at].locked for at in copies):
             return
-        unflagged = rules.unflagged(copies, self.replicas)
+        unflagged = rules.unflagged(copies, self.quorum)
         for source in sorted(rules.current(copies) or rules.sources(copies)):
             value = state.disks[source].data
             sinks = frozenset(at for at in copies if copies[at].record.partial or state.disks[at].data != value)

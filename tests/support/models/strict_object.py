@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 import attrs
 
+from tests.support.models.quorums import majority_of
 from volgraph.translators.cluster.afr.strict import rules
 from volgraph.translators.cluster.afr.strict.rules import Action, Copy, Record
 from volgraph.translators.common.parking import Request
@@ -166,8 +167,12 @@ class Model:
     """A clause to omit, of those that are not a function in `rules`."""
 
     @property
+    def quorum(self):
+        return majority_of(self.replicas)
+
+    @property
     def majority(self):
-        return self.replicas // 2 + 1
+        return self.quorum.count
 
     @property
     def idle(self):
@@ -261,11 +266,11 @@ class Model:
         writer = state.writers[who]
         copies = writer.members()
         current, sources = rules.current(copies), rules.sources(copies)
-        if not rules.has_quorum(copies, self.replicas) or not sources:
+        if not rules.has_quorum(copies, self.quorum) or not sources:
             yield "gives up", self.release(state, who, writer, "withdraw")
-        elif not rules.is_majority(len(current), self.replicas):
+        elif not self.quorum.met(current):
             yield from self.recover(state, who)
-            if (stale := copies.keys() - sources) and rules.is_majority(len(sources), self.replicas):
+            if (stale := copies.keys() - sources) and self.quorum.met(sources):
                 yield from self.recover(state, who, left_out=stale)
         elif held := [at for at in current if writer.links[at].locked]:
             writer = writer.with_links(copies.keys() - current, left_out=True)
@@ -276,10 +281,10 @@ class Model:
         """Read if a majority is current and still replies. Otherwise the client starts again, with a pre-op."""
         writer = state.writers[who]
         replying = [at for at in rules.current(writer.members()) if writer.links[at].locked]
-        for at in replying if rules.is_majority(len(replying), self.replicas) else ():
+        for at in replying if self.quorum.met(replying) else ():
             after = self.return_read(state, state.disks[at].data, state.known)
             yield f"returns {REPLICAS[at]}", after.with_writer(who, self.idle)
-        if rules.is_majority(len(writer.members()), self.replicas):
+        if self.quorum.met(writer.members()):
             yield "unlocks", state.with_writer(who, self.idle)
 
     def begin_quiet_heal(self, state, who):
@@ -287,7 +292,7 @@ class Model:
         writer = state.writers[who]
         current = rules.current(writer.members())
         held = [at for at in current if writer.links[at].locked]
-        if self.quiet and held and rules.is_majority(len(current), self.replicas):
+        if self.quiet and held and self.quorum.met(current):
             others = writer.members().keys() - current
             writer = writer.with_links(others, left_out=True).with_links(current, unflagged=True)
             writer = writer._replace(value=state.disks[held[0]].data, quiet=True)
@@ -440,7 +445,7 @@ class Model:
     def advance(self, state, who, writer):
         """Return the states after a reply: the writer waits for others, starts the next round, or finishes."""
         while not any(link.live and link.due[0] for link in writer.links):
-            if not rules.has_quorum(writer.members(), self.replicas):
+            if not rules.has_quorum(writer.members(), self.quorum):
                 return [self.release(state, who, writer, "post-op" if writer.rounds == ("confirm",) else "withdraw")]
             request, links = writer.rounds[0], tuple(link._replace(due=link.due[1:]) for link in writer.links)
             writer = writer._replace(links=links, rounds=writer.rounds[1:])
@@ -468,7 +473,7 @@ class Model:
 
     def instant_lookups(self, state):
         for group in self.groups(1):
-            for at in rules.readable({at: state.disks[at].copy for at in group}, self.replicas, is_dir=False):
+            for at in rules.readable({at: state.disks[at].copy for at in group}, self.quorum, is_dir=False):
                 if (after := self.return_read(state, state.disks[at].data, state.known)) != state:
                     yield f"asks {names_of(group)} and returns {REPLICAS[at]}", after
 
@@ -500,15 +505,15 @@ class Model:
         for at, (probe, disk) in enumerate(zip(state.probes, state.disks, strict=True)):
             if probe.cached_term and probe.cached_term[0] < disk.copy.record.term and not (self.power or self.replace):
                 best = dict.fromkeys(range(self.replicas), Copy(disk.copy.record._replace(partial=False)))
-                return not rules.confirms_read(at, *probe.cached_term, best, self.replicas, is_dir=False)
+                return not rules.confirms_read(at, *probe.cached_term, best, self.quorum, is_dir=False)
         return False
 
     def end_read(self, state, source, replies):
         if source is None:
-            usable = rules.readable(replies, self.replicas, is_dir=False)
+            usable = rules.readable(replies, self.quorum, is_dir=False)
         else:
             (term,) = state.probes[source].cached_term
-            usable = [source] if rules.confirms_read(source, term, replies, self.replicas, is_dir=False) else []
+            usable = [source] if rules.confirms_read(source, term, replies, self.quorum, is_dir=False) else []
         ended = state._replace(probes=(Probe(),) * self.replicas, known_at_read="")
         for at in usable:
             yield f"returns {REPLICAS[at]}", self.return_read(ended, state.probes[at].data, state.known_at_read)
@@ -570,10 +575,10 @@ class Model:
         answers, sources = set(), set()
         for group in self.groups(self.majority):
             copies = {at: state.disks[at].copy for at in group}
-            values = {state.disks[at].data for at in rules.attribute_witnesses(copies, self.replicas)}
+            values = {state.disks[at].data for at in rules.attribute_witnesses(copies, self.quorum)}
             if len(values) == 1 or self.without == "attributes-agree":
                 answers |= values
-            if rules.has_quorum(copies, self.replicas):
+            if rules.has_quorum(copies, self.quorum):
                 sources.update(state.disks[at].data for at in rules.sources(copies))
         is_recent = all(answer.startswith(state.known) for answer in answers)
         return is_recent and all(source.startswith(answer) for source, answer in product(sources, answers))
@@ -582,7 +587,7 @@ class Model:
         """Return whether a quiet heal holds every replica, and a reader of all finds no copy to read."""
         is_healing = any(each.quiet and all(link.locked for link in each.links) for each in state.writers)
         copies = {at: disk.copy for at, disk in enumerate(state.disks)}
-        return is_healing and not rules.readable(copies, self.replicas, is_dir=True)
+        return is_healing and not rules.readable(copies, self.quorum, is_dir=True)
 
     def serves(self, state, group):
         """Return whether a writer that reaches these replicas, and meets no fault, opens a hold."""

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 import attrs
 
+from tests.support.models.quorums import majority_of
 from tests.support.models.strict_object import GARBAGE, REPLICAS, names_of, put
 from volgraph.translators.cluster.afr.strict import rules
 from volgraph.translators.cluster.afr.strict.rules import Action, Copy, Receipt, Record
@@ -129,6 +130,10 @@ class CallModel:
     without: str = ""
     """A clause to omit, or a case to remove from the list."""
 
+    @property
+    def quorum(self):
+        return majority_of(self.replicas)
+
     def is_majority(self, group):
         return 2 * len(group) > self.replicas
 
@@ -186,7 +191,7 @@ class CallModel:
         """Use the current copies if they are a majority. Otherwise recover, from any source that the rules allow."""
         copies = state.copies(group)
         current, sources = rules.current(copies), rules.sources(copies)
-        if not rules.has_quorum(copies, self.replicas) or not sources:
+        if not rules.has_quorum(copies, self.quorum) or not sources:
             is_blocked = self.is_majority(group) and not state.possible_sources(group)
             if client == "X":
                 yield "gives up", self.fail(state, ONLY_PARTIAL) if is_blocked else self.give_up(state)
@@ -300,7 +305,7 @@ class CallModel:
         has_source = hold.source is None or hold.source in hold.members
         if request == "count":
             state = self.count_replies(state)
-        elif not hold.abandoned and not (has_source and rules.has_quorum(state.copies(hold.members), self.replicas)):
+        elif not hold.abandoned and not (has_source and rules.has_quorum(state.copies(hold.members), self.quorum)):
             state = self.abandon(state)
         return self.advance(state)
 

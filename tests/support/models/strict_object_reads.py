@@ -40,14 +40,16 @@ class ReadModel(Model):
     def name(self, copies, data):
         for condition in None, *{Term.of(copy.record) for copy in copies.values()}:
             found = [at for at, copy in copies.items() if stored(copy) and may_search(condition, stored(copy), b"x")]
-            if len(found) >= rules.replies_needed([condition], self.replicas) and len({data[at] for at in found}) == 1:
+            has_holders = len(found) >= rules.replies_needed([condition], self.replicas)
+            has_quorum = self.quorum.met(found) or self.without == "name-majority"
+            if has_holders and has_quorum and len({data[at] for at in found}) == 1:
                 yield from found
 
     def current(self, copies, data):
-        yield from rules.readable(copies, self.replicas, is_dir=False)
+        yield from rules.readable(copies, self.quorum, is_dir=False)
 
     def witnesses(self, copies, data):
-        found = rules.attribute_witnesses(copies, self.replicas)
+        found = rules.attribute_witnesses(copies, self.quorum)
         if len({data[at] for at in found}) == 1 or self.without == "shared-answer":
             yield from found
 
@@ -57,7 +59,7 @@ class ReadModel(Model):
         if self.without == "entry-term":
             listed = {at: each._replace(term=0) for at, each in listed.items()}
         after = {at: listed[at] for at, copy in copies.items() if stored(copy) or self.without == "entry-complete"}
-        yield from (at for at in copies if rules.confirms_entry(at, copies[at], listed[at], after, self.replicas))
+        yield from (at for at in copies if rules.confirms_entry(at, copies[at], listed[at], after, self.quorum))
 
     def accepted(self, probes):
         copies = {at: copy for at, probe in enumerate(probes) for copy in probe.reply}
@@ -102,7 +104,7 @@ class ReadModel(Model):
         state = self.return_read(state, value, known_at_start)
         for group in () if self.power or state.error else self.groups(self.majority):
             copies = {at: state.disks[at].copy for at in group}
-            sources = rules.sources(copies) if rules.has_quorum(copies, self.replicas) else ()
+            sources = rules.sources(copies) if rules.has_quorum(copies, self.quorum) else ()
             if not all(state.disks[at].data.startswith(value) for at in sources):
                 return state._replace(error=REVOCABLE_READ)
         return state

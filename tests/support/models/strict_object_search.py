@@ -14,6 +14,7 @@ from unittest import mock
 import attrs
 
 from tests.support.models import strict_object_calls as calls
+from tests.support.models.quorums import majority_of
 from tests.support.models.strict_object import WRITERS, Model
 from tests.support.models.strict_object_calls import CallModel
 from tests.support.models.strict_object_reads import READS, ReadModel
@@ -161,7 +162,7 @@ def syncs_without(action, request):
 
 
 def readable_if(has_quorum, current):
-    return lambda copies, replicas, is_dir: current(copies) if has_quorum(copies, replicas) else ()
+    return lambda copies, quorum, is_dir: current(copies) if has_quorum(copies, quorum) else ()
 
 
 def complete_copies(copies):
@@ -203,7 +204,7 @@ STALE_COPY_IS_STAMPED_FIRST = (
 )
 
 CLAUSES = {
-    "majority": Clause("a hold stops without a majority", has_quorum=lambda copies, replicas: bool(copies)),
+    "majority": Clause("a hold stops without a majority", has_quorum=lambda copies, quorum: bool(copies)),
     "fencing": Clause("no request is executed after its lock is gone", Model(writers=2)),
     "pre-op": Clause("a copy is dirty before it is changed"),
     "recover-dirty": Clause("a dirty copy is not current", is_clean=lambda copy: is_clean(copy._replace(dirty=False))),
@@ -240,7 +241,7 @@ CLAUSES = {
     "read-same-term": Clause(
         "a copy has the same term before and after a read",
         Model(reader=True),
-        confirms_read=lambda at, term, after, replicas, is_dir: at in rules.readable(after, replicas, is_dir),
+        confirms_read=lambda at, term, after, quorum, is_dir: at in rules.readable(after, quorum, is_dir),
     ),
     "read-votes": Clause(
         "a read without a lock needs a majority of votes, even if all replicas reply",
@@ -280,7 +281,7 @@ CLAUSES = {
     "attributes-holders": Clause(
         "those copies are all holders of their term",
         Model(attributes=True),
-        attribute_witnesses=lambda copies, replicas: complete_copies(copies),
+        attribute_witnesses=lambda copies, quorum: complete_copies(copies),
     ),
     "kept-lock": Clause("a fenced replica keeps its lock until it has replied", FENCE, only("write.*fenced")),
     "fenced-dirty": Clause("a fenced replica gets no post-op", FENCE, only("write.*fenced")),
@@ -357,17 +358,12 @@ def bare_majority(conditions, replicas):
 
 def confirms_entry_as(change):
     original = rules.confirms_entry
-    return lambda at, copy, listed, after, replicas: original(at, *change(copy, listed, after, replicas))
+    return lambda at, copy, listed, after, quorum: original(at, *change(copy, listed, after, quorum))
 
 
 READ_CLAUSES = {
     "name-holders": read_clause("dirty copies need all holders", "name", MAJORITY_AGREES, replies_needed=bare_majority),
-    "name-majority": read_clause(
-        "clean copies need a majority",
-        "name",
-        C_MISSES_A_WRITE + "R asks {c}",
-        replies_needed=lambda _, count: count // 2,
-    ),
+    "name-majority": read_clause("clean copies need a majority", "name", C_MISSES_A_WRITE + "R asks {c}"),
     "current-majority": read_clause(
         "one clean copy does not suffice",
         "current",
@@ -390,7 +386,7 @@ READ_CLAUSES = {
         "a majority confirms a clean entry",
         "entry",
         C_MISSES_A_WRITE + "R asks {c}",
-        confirms_entry=confirms_entry_as(lambda copy, listed, after, replicas: (copy, listed, after, len(after))),
+        confirms_entry=confirms_entry_as(lambda copy, listed, after, _: (copy, listed, after, majority_of(len(after)))),
     ),
     "entry-term": read_clause("it has the entry's term", "entry", C_MISSES_A_WRITE + "R asks {cb}"),
     "entry-complete": read_clause(

@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 import attrs
 
+from tests.support.models.quorums import majority_of
 from tests.support.models.strict_object import LOST_CHANGE, REPLICAS, STALE_READ, names_of, put
 from tests.support.models.strict_object_search import Result, exhaust
 from volgraph.translators.cluster.afr.mirror.resizing import Standing, is_outside, is_unfinished
@@ -277,7 +278,7 @@ def _in_new_term(disks, group, source):
 @cache
 def _recoveries(disks, replicas, group):
     copies = _copies(disks, group)
-    if not rules.has_quorum(copies, replicas) or len(rules.current(copies)) == len(group):
+    if not rules.has_quorum(copies, majority_of(replicas)) or len(rules.current(copies)) == len(group):
         return []
     return list({_in_new_term(disks, group, source): None for source in sorted(rules.sources(copies))})
 
@@ -302,10 +303,10 @@ def _interrupted(disks, spec, group, first, second):
 
 @cache
 def _violation(disks, replicas, group):
-    copies = _copies(disks, group)
-    if not all(disks[at].is_fresh for at in rules.readable(copies, replicas, is_dir=False)):
+    copies, quorum = _copies(disks, group), majority_of(replicas)
+    if not all(disks[at].is_fresh for at in rules.readable(copies, quorum, is_dir=False)):
         return STALE_READ
-    is_lost = rules.has_quorum(copies, replicas) and not all(disks[at].is_fresh for at in rules.sources(copies))
+    is_lost = rules.has_quorum(copies, quorum) and not all(disks[at].is_fresh for at in rules.sources(copies))
     return LOST_CHANGE * is_lost
 
 

@@ -11,6 +11,7 @@ from functools import cache
 from math import inf
 from typing import NamedTuple
 
+from tests.support.models.quorums import majority_of
 from volgraph.translators.cluster.afr.strict import rules
 from volgraph.translators.common.terms import Stored, Summary, Term, may_search
 
@@ -213,6 +214,13 @@ class Readers:
 
     # --- what a client accepts ----------------------------------------------------------------------------------------
 
+    @property
+    def quorum(self):
+        return majority_of(self.replicas)
+
+    def replies_needed(self, conditions):
+        return max(self.quorum.count, rules.replies_needed(conditions, self.replicas))
+
     def lookups(self, replies):
         """Rule 33. The replies are sorted, the latest first."""
         groups = defaultdict(dict)
@@ -221,7 +229,7 @@ class Readers:
             groups[compared].setdefault(replica, (path, epoch))
         for compared, group in groups.items():
             conditions = [condition for condition, _ in compared]
-            needed = rules.replies_needed(conditions if self.has("search-all-holders") else (), self.replicas)
+            needed = self.replies_needed(conditions if self.has("search-all-holders") else ())
             if not any(conditions) and not self.has("search-majority"):
                 needed -= 1
             if len(used := list(group.values())[:needed]) == needed:
@@ -239,7 +247,7 @@ class Readers:
                             yield frozenset(group.items()), min(last, epoch)
 
     def reads(self, question, replies):
-        needed = rules.replies_needed([each.condition for each in question.path], self.replicas)
+        needed = self.replies_needed([each.condition for each in question.path])
         names = [each.fact for each in question.path]
         for group, start in set(self.groups(replies, needed if self.has("read-majority") else 1)):
             yield from (((*names, fact), start) for fact in self.accepted(question.gfid, group))
@@ -247,10 +255,10 @@ class Readers:
     def _accepted(self, gfid, copies):
         """Rules 34 and 35. A file's data stands for its attributes, and those of a directory show that it exists."""
         contents = {replica: Fact(gfid, CONTENTS, copy.contents, not is_dir(gfid)) for replica, copy in copies.items()}
-        replicas = self.replicas if self.has("read-majority") else len(copies)
-        for replica in rules.readable(copies, replicas, is_dir(gfid) and self.has("read-clean-majority")):
+        quorum = self.quorum if self.has("read-majority") else majority_of(len(copies))
+        for replica in rules.readable(copies, quorum, is_dir(gfid) and self.has("read-clean-majority")):
             yield contents[replica]
-        for replica in rules.readable(copies, replicas, is_dir=False):
+        for replica in rules.readable(copies, quorum, is_dir=False):
             yield contents[replica]._replace(may_be_removed=True)
         witnesses = self.witnesses(gfid, copies)
         if witnesses and is_dir(gfid):
@@ -267,7 +275,7 @@ class Readers:
         """The summaries may even be older than the entry, which permits more than the rule does."""
         summaries = {replica: _summary(copy) for replica, copy in copies.items() if self.stored(copy, "summary")}
         for replica, copy in copies.items():
-            if rules.confirms_entry(replica, copy, _summary(copy), summaries, self.replicas):
+            if rules.confirms_entry(replica, copy, _summary(copy), summaries, self.quorum):
                 yield replica
 
     def witnesses(self, gfid, copies):
@@ -278,8 +286,8 @@ class Readers:
         }
         copies = {replica: copy._replace(record=self.hiding(copy.record, hidden)) for replica, copy in copies.items()}
         if not is_dir(gfid):
-            return rules.attribute_witnesses(copies, self.replicas)
+            return rules.attribute_witnesses(copies, self.quorum)
         if not self.has("witness-verified"):
             copies = {replica: copy._replace(unverified=False) for replica, copy in copies.items()}
-        found = rules.directory_witnesses(copies, self.replicas)
+        found = rules.directory_witnesses(copies, self.quorum)
         return found if all(copies[replica].links for replica in found) or not self.has("witness-named") else ()

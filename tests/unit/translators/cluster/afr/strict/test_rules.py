@@ -5,11 +5,14 @@ import random
 
 import pytest
 
+from tests.support.models.quorums import majority_of
 from volgraph.graph import Gfid
+from volgraph.translators.cluster.afr.mirror.quorum import Quorum
 from volgraph.translators.cluster.afr.strict import rules
 from volgraph.translators.cluster.afr.strict.rules import PLACEHOLDER, Copy, Intent, Record
 from volgraph.translators.common.parking import RECORD_KEY
 
+THREE = majority_of(3)
 MOVE = Intent(Gfid(b"\x11" * 16), Gfid(b"/" * 16), Gfid(b"\x33" * 16), b"old", b"\xffnew")
 HEADER = "01 00 0002 0000000000000007 0000000000000006"
 GFIDS = "11" * 16 + "2f" * 16 + "33" * 16
@@ -104,9 +107,23 @@ def test_mutated_record_is_refused_or_encodes_to_the_same_bytes():
 def test_one_current_copy_suffices_to_read_files_not_directories():
     copies = {0: Copy(), 1: Copy(dirty=True)}
 
-    assert rules.readable(copies, 3, is_dir=False) == {0}
-    assert not rules.readable(copies, 3, is_dir=True)
-    assert rules.readable(copies | {2: Copy()}, 3, is_dir=True) == {0, 2}
+    assert rules.readable(copies, THREE, is_dir=False) == {0}
+    assert not rules.readable(copies, THREE, is_dir=True)
+    assert rules.readable(copies | {2: Copy()}, THREE, is_dir=True) == {0, 2}
+
+
+@pytest.mark.parametrize("survivor", [None, 0, 1])
+def test_replica_of_a_pair_decides_alone_only_as_the_survivor(survivor):
+    quorum = Quorum(2, 2, survivor=survivor)
+
+    assert rules.readable({0: Copy(), 1: Copy()}, quorum, is_dir=True) == {0, 1}
+    for replica in 0, 1:
+        assert rules.has_quorum({replica: Copy()}, quorum) == (replica == survivor)
+        assert rules.readable({replica: Copy()}, quorum, is_dir=False) == {replica} & {survivor}
+
+
+def test_unfilled_survivor_is_no_quorum():
+    assert not rules.has_quorum({0: Copy(PLACEHOLDER, replaced=True)}, Quorum(2, 2, survivor=0))
 
 
 def test_copy_with_an_intent_is_not_current():
@@ -122,8 +139,8 @@ def test_two_replaced_disks_allow_recovery_but_not_lockless_reads():
     blank = Copy(PLACEHOLDER, dirty=True, replaced=True)
     copies = {0: Copy(), 1: blank, 2: blank}
 
-    assert rules.has_quorum(copies, 3)
-    assert not rules.readable(copies, 3, is_dir=False)
+    assert rules.has_quorum(copies, THREE)
+    assert not rules.readable(copies, THREE, is_dir=False)
 
 
 PARTIAL, STALE = Copy(Record(3, 2, 2, partial=True)), Copy(Record(1, 1))
@@ -143,4 +160,4 @@ SALVAGE = {
 
 @pytest.mark.parametrize(("copies", "lacking", "replicas", "expected"), SALVAGE.values(), ids=SALVAGE)
 def test_partial_copy_is_salvageable_only_if_it_has_held_the_newest_term(copies, lacking, replicas, expected):
-    assert rules.salvageable(copies, lacking, replicas) == expected
+    assert rules.salvageable(copies, lacking, majority_of(replicas)) == expected
