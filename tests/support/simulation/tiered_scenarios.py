@@ -157,9 +157,11 @@ def release_does_not_overtake_queued_unlock():
             top = tree.nodes["n"]
             fd = Fd((await top.lookup(Call(), at(b"f"))).iatt.gfid, os.O_RDWR)
             await top.open(Call(), Loc(fd.gfid), os.O_RDWR, fd)
-            await top.fsetxattr(Call(), fd, {"user.colour": b"red"})
+            await top.writev(Call(), fd, b"red", 0)  # its eager lock outlasts the call
             top.release(fd)
+            assert all(child in fd.slots for child in top.children)
             await anyio.sleep(20)
+            assert not any(child in fd.slots for child in top.children)
             assert [node.locks.held for node in tree.nodes.values() if isinstance(node, Memory)] == [0] * 4
 
     run(main, seed=1)
