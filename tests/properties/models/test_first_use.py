@@ -37,6 +37,14 @@ def test_no_reachable_state_has_a_violation(start, other):
     assert result.states > 50
 
 
+@pytest.mark.parametrize(("start", "other"), SCENARIOS)
+def test_no_reachable_state_of_a_pair_has_a_violation(start, other):
+    result = exhaust(FirstUseModel(start, other, replicas=2))
+
+    assert not result.violation, str(result)
+    assert result.states > 10
+
+
 def test_one_odd_disk_does_not_decide():
     assert not try_odd_disks().violation
 

@@ -1,4 +1,4 @@
-"""A model of rules M3 to M5: two clients of any release race to open three bricks. It calls `mode.obstacle_on`.
+"""A model of rules M3 to M5: two clients of any release race to open two or three bricks. It calls `mode.obstacle_on`.
 
 A step is one request to one root. A client decides on replies that may be out of date, and may lose the first-use lock
 or be killed between any two steps. Both protocols are taken as given. To search the rules and each wrong version:
@@ -30,9 +30,8 @@ WRONG_VERSIONS = {
     "keeps-sessions": "M5: a client that falls back keeps the sessions of a strict one",
 }
 
-REPLICAS = 3
-NO_REPLIES = (None,) * REPLICAS
-MIRROR = Afr("mirror", [Memory(name) for name in "abc"])
+NAME = "mirror"
+MIRRORS = {replicas: Afr(NAME, [Memory(name) for name in "abc"[:replicas]]) for replicas in (2, 3)}
 
 
 class Root(NamedTuple):
@@ -43,18 +42,19 @@ class Root(NamedTuple):
 
     @property
     def xattrs(self):
-        identity = {IDENTITY.key(MIRROR.name): Identity(b"u" * 16, ()).encode()} if self.used else {}
-        return identity | (ModeMarker(Mode.STRICT, MIRROR.name).xattrs if self.marked else {})
+        identity = {IDENTITY.key(NAME): Identity(b"u" * 16, ()).encode()} if self.used else {}
+        return identity | (ModeMarker(Mode.STRICT, NAME).xattrs if self.marked else {})
 
 
 BLANK, STORED, STRICT = Root(), Root(used=True, files=True), Root(used=True, marked=True, files=True)
 STARTS = {
-    "blank": (BLANK,) * REPLICAS,
+    "blank": (BLANK,) * 3,
     "files on one": (Root(files=True), BLANK, BLANK),
-    "stored, empty": (Root(used=True),) * REPLICAS,
-    "stored": (STORED,) * REPLICAS,
-    "stored strict": (STRICT,) * REPLICAS,
+    "stored, empty": (Root(used=True),) * 3,
+    "stored": (STORED,) * 3,
+    "stored strict": (STRICT,) * 3,
 }
+"""The roots of three bricks. A pair has the first two."""
 KINDS = "plain", "on", "off"
 """What a client's spec has for `strict-writes`. An earlier release without the option is like `off`."""
 SCENARIOS = [*product(STARTS, KINDS)]
@@ -66,13 +66,13 @@ class Client(NamedTuple):
     is_strict: bool
     has_strict_sessions: bool
     """A server ends any other session when its brick is marked."""
-    seen: tuple[Root | None, ...] = NO_REPLIES
+    seen: tuple[Root | None, ...]
     """The last reply of each root. As in the monitor, it outlives the connection."""
     was_up: bool = False
 
     @classmethod
-    def started(cls, kind):
-        return cls(kind, is_strict=kind != "off", has_strict_sessions=kind != "off")
+    def started(cls, kind, replicas):
+        return cls(kind, is_strict=kind != "off", has_strict_sessions=kind != "off", seen=(None,) * replicas)
 
     @property
     def may_fall_back(self):
@@ -106,7 +106,7 @@ def falls_back(seen, wrong):
         return any(root.used and not root.marked for root in roots.values())
     if wrong == "marker-veto" and any(root.marked for root in roots.values()):
         return False
-    return obstacle_on(MIRROR, {at: root.xattrs for at, root in roots.items()}) is not None
+    return obstacle_on(MIRRORS[len(seen)], {at: root.xattrs for at, root in roots.items()}) is not None
 
 
 @attrs.frozen
@@ -114,9 +114,11 @@ class FirstUseModel:
     start: str
     other: str
     wrong: str = ""
+    replicas: int = 3
 
     def births(self):
-        return [(self.start, State(STARTS[self.start], (Client.started("plain"), Client.started(self.other))))]
+        clients = tuple(Client.started(kind, self.replicas) for kind in ("plain", self.other))
+        return [(self.start, State(STARTS[self.start][: self.replicas], clients))]
 
     def canonical(self, state):
         return state
@@ -132,7 +134,7 @@ class FirstUseModel:
         for who, client in enumerate(state.clients):
             for label, after in (*self.reads(state, who), *self.first_use(state, who), *self.writes(state, who)):
                 yield f"{'xy'[who]} {label}", after
-            yield f"{'xy'[who]} is killed", state.with_client(who, Client.started(client.kind))
+            yield f"{'xy'[who]} is killed", state.with_client(who, Client.started(client.kind, self.replicas))
             if state.turn == who:
                 yield f"{'xy'[who]} loses the lock", state._replace(turn=None)
 
@@ -140,7 +142,7 @@ class FirstUseModel:
         """Rule M5: start again under the blame rules, with new sessions."""
         client = state.clients[who]._replace(is_strict=False)
         if self.wrong != "keeps-sessions":
-            client = client._replace(has_strict_sessions=False, seen=NO_REPLIES)
+            client = client._replace(has_strict_sessions=False, seen=(None,) * self.replicas)
         return state.with_client(who, client)
 
     def reads(self, state, who):
@@ -173,7 +175,7 @@ class FirstUseModel:
             if has_files:
                 return
             label, after = f"marks {'abc'[unmarked[0]]}", state.with_root(unmarked[0], marked=True)
-        elif unused and (client.is_strict or len(unmarked) == REPLICAS):
+        elif unused and (client.is_strict or len(unmarked) == self.replicas):
             label, after = f"identifies {'abc'[unused[0]]}", state.with_root(unused[0], used=True)
         else:
             return
@@ -182,7 +184,8 @@ class FirstUseModel:
     def writes(self, state, who):
         client = state.clients[who]
         admitted = [at for at, root in enumerate(client.seen) if root and root.used and root.marked == client.is_strict]
-        for at in admitted if 2 * len(admitted) > REPLICAS else ():
+        needed = 1 if self.replicas == 2 else 2  # a grant or `quorum-type none` lets one replica of a pair serve alone
+        for at in admitted if len(admitted) >= needed else ():
             is_marked = state.roots[at].marked
             if client.has_strict_sessions or not is_marked:
                 after = state.with_root(at, files=True).with_client(who, client._replace(was_up=True))
@@ -190,28 +193,29 @@ class FirstUseModel:
 
 
 def try_odd_disks(wrong=""):
-    """Replace one disk of a stored mirror by one of any kind, and let the roots reply in every order."""
+    """Replace one disk of a stored mirror of three by one of any kind, and let the roots reply in every order."""
     cases = [(stored, odd) for stored in (STORED, STRICT) for odd in (BLANK, STORED, STRICT)]
     for stored, odd in cases:
         for order in permutations((odd, stored, stored)):
-            replies = (order[:count] + NO_REPLIES[count:] for count in range(REPLICAS + 1))
+            replies = (order[:count] + (None,) * (len(order) - count) for count in range(len(order) + 1))
             if any(falls_back(seen, wrong) for seen in replies) == stored.marked:
                 return Result(len(cases), STAYS_DOWN, tuple(map(str, order)))
     return Result(len(cases))
 
 
-def search(wrong=""):
+def search(wrong="", replicas=3):
     """Return the first violation among the odd disks and all scenarios, or else the total number of states."""
     result, states = try_odd_disks(wrong), 0
     for start, other in SCENARIOS:
         if result.violation:
             break
-        result = exhaust(FirstUseModel(start, other, wrong))
+        result = exhaust(FirstUseModel(start, other, wrong, replicas))
         states += result.states
     return result._replace(states=states)
 
 
 if __name__ == "__main__":
     print(f"the rules: {search()}")
+    print(f"the rules, on a pair: {search(replicas=2)}")
     for name in WRONG_VERSIONS:
         print(f"{name}: {search(name)}")
