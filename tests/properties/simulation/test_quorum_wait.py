@@ -120,7 +120,7 @@ FILTERS = {
     "debug/delay-gen": ["delay-percentage 0"],
     "debug/error-gen": ["failure 0"],
 }
-MIRRORS = {"recommended": mirror(WAIT, *STRICT), "pair": mirror(WAIT, "wait-for-peer on", hosts="ab")}
+MIRRORS = {"recommended": mirror(WAIT, *STRICT), "pair": mirror(WAIT, hosts="ab")}
 OTHER = volume_block("other", "storage/memory", [])
 
 
@@ -412,7 +412,7 @@ async def test_inner_mirror_stalls_no_parent_that_has_a_quorum():
 
 async def test_calls_wait_while_an_outdated_replica_waits_for_its_peer():
     async with running("ab") as site:
-        volume = await site.open(mirror(WAIT, "wait-for-peer on", hosts="ab"))
+        volume = await site.open(mirror(WAIT, hosts="ab"))
         await volume.write_bytes("/f", b"old")
         await site.stop("a")
         await volume.write_bytes("/f", b"new")
