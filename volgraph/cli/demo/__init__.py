@@ -1,6 +1,6 @@
 """demo: scripted demonstrations on this machine.
 
-outage   the default demo: a mirror loses a server, and heals
+outage   the default demo: two servers fail in turn, and heal
 mirror   `--all`: the full tour, and the helpers that all demos share
 tree     `--tree`: replicas in a tree of servers
 unify    `--unify`: three disks as one directory tree
@@ -28,8 +28,9 @@ def register(commands: Any) -> None:
     parser = add_command(
         commands,
         "demo",
-        "The demo creates a mirror of three servers on this machine, copies files into it, and kills one server"
-        " halfway. It carries on, restarts the server, heals, and compares every disk with the originals."
+        "The demo creates a mirror of two servers on this machine, copies files into it, and kills one server"
+        " halfway. The copy continues on the other. When only the outdated server is left, it refuses to serve. The"
+        " demo then heals it, and compares both disks with the originals."
         " It runs in a temporary directory, and a lower --files shortens it.",
     )
     parser.add_argument(

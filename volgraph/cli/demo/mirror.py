@@ -65,6 +65,8 @@ end-volume
 
 volume mirror
   type cluster/afr
+  option strict-writes off
+  option quorum-type none
   subvolumes near far
 end-volume
 """
@@ -86,7 +88,7 @@ end-volume
 
 ABOUT = """\
 This is a mirror of two directories: `near` on this machine, and `far`, which another process serves. This process alone
-replicates the data. The server knows nothing of the other replica, and there is no third machine.
+replicates the data. The tour edits bricks directly, so the mirror opts out of the strict protocol.
 Everything happens in a temporary directory. Each line that says `ok` has been checked."""
 
 SPEC = SpecWords("mirror.vol")
@@ -95,6 +97,7 @@ FILES_MIN = 50
 FILE_BYTES_MAX = 4 << 20
 LEFT_OUT = frozenset(("site-packages", "dist-packages", "test", "tests", "idle_test", "__pycache__"))
 START_SECONDS = 30.0
+STATE_VARIABLE = "XDG_STATE_HOME"
 NAMES_SHOWN = 5
 DAYS = 100
 """The number of lines written to the mounted mirror."""
@@ -208,10 +211,17 @@ class Verdicts:
 
 @contextmanager
 def temporary_workdir() -> Iterator[Path]:
+    """Yield a directory that is removed afterwards. It also holds the tickets of this process and its children."""
     workdir = Path(tempfile.mkdtemp(prefix="volgraph-demo-"))
+    former = os.environ.get(STATE_VARIABLE)
+    os.environ[STATE_VARIABLE] = str(workdir / "xdg-state")
     try:
         yield workdir
     finally:
+        if former is None:
+            del os.environ[STATE_VARIABLE]
+        else:
+            os.environ[STATE_VARIABLE] = former
         shutil.rmtree(workdir, ignore_errors=True)
 
 

@@ -5,7 +5,6 @@ copy, restarts it, heals, and compares all bricks. The exit status is 1 if a che
 """
 
 import sysconfig
-import tempfile
 from collections.abc import Sequence
 from itertools import product
 from pathlib import Path
@@ -30,6 +29,7 @@ from .mirror import (
     library_files,
     say,
     step,
+    temporary_workdir,
     unreadable,
     wait_until_up,
 )
@@ -111,8 +111,8 @@ class _CountingConnection:
 
 async def demo_tree(files_max: int = FILES_MAX) -> int:
     """Run the demo and return the exit status. The servers and the directory are removed however it ends."""
-    with tempfile.TemporaryDirectory(prefix="volgraph-demo-") as directory:
-        demo = TreeDemo(Path(directory), files_max)
+    with temporary_workdir() as directory:
+        demo = TreeDemo(directory, files_max)
         try:
             return await demo.run()
         finally:
