@@ -80,8 +80,10 @@ def test_replica_of_afr_needs_no_healer(check):
 
 
 @pytest.mark.parametrize("check", [faults, heal_faults, stack, simulation])
-def test_nothing_is_left_out_for_afr(check):
-    assert check(Afr).left_out == {}
+def test_no_invariant_is_left_out_for_afr(check):
+    needs_loop = {"strict-and-guarded-rules"} if check in (faults, heal_faults) else set()
+
+    assert check(Afr).left_out.keys() == needs_loop
 
 
 @pytest.mark.parametrize("check", [stack, simulation])

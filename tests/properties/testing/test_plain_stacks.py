@@ -44,6 +44,7 @@ def opted_out(sites):
 
 
 STRICT = {
+    "2": (flat, "a b"),
     "3": (flat, "a b c"),
     "4": (flat, "a b c d"),
     "5": (flat, "a b c d e"),
@@ -51,6 +52,7 @@ STRICT = {
     "3x2": (tree, "ab cd ef"),
     "3x3": (tree, "abc def ghi"),
     "pool-of-mirrors": (pool_of_mirrors, "abc def ghi"),
+    "pool-of-pairs": (pool_of_mirrors, "abc def"),
 }
 GUARDED = {"stored-3": (stored, "a b c"), "mirror-of-pools": (mirror_of_pools, "abc def ghi")}
 
@@ -64,8 +66,11 @@ def check(build, sites, **arguments):
 
 # --- the search -------------------------------------------------------------------------------------------------------
 
-SCENES = {"3": 26, "4": 18, "5": 18, "2x2": 18, "3x2": 18, "3x3": 18, "pool-of-mirrors": 18}
-"""With 18, each seed has a scene for two kinds of host fault, and the five seeds together meet every kind."""
+SCENES = dict.fromkeys(STRICT, 18) | {"2": 54, "3": 26, "pool-of-pairs": 22}
+"""With 18, each seed has a scene for two kinds of host fault, and the five seeds together meet every kind.
+
+Pairs need more for the same, because they have scenes of their own.
+"""
 
 
 @pytest.mark.nightly

@@ -12,6 +12,8 @@ from volgraph.testing.simulation.plan import Fault, Go, Tree, afr, brick, unify
 TWO = blame_plan("two", brick("a"), brick("b"))
 THREE = blame_plan("three", brick("a"), brick("b"), brick("c"))
 NO_QUORUM = blame_plan("ever", brick("a"), brick("b"), quorum="none")
+STRICT_PAIR = afr("pair", brick("a"), brick("b"))
+NEEDS_BOTH = blame_plan("both", brick("a"), brick("b"), quorum="")
 FLATTENED = afr("top", *(afr(site, *map(brick, site)) for site in ("ab", "cd", "ef")))
 
 
@@ -30,8 +32,13 @@ def power_loss(when: float, brick: str) -> Fault:
         (NO_QUORUM, "ab", True),
         (blame_plan("top", TWO, blame_plan("other", brick("c"), brick("d"))), "ac", True),
         (blame_plan("top", TWO, blame_plan("other", brick("c"), brick("d"))), "bc", False),
-        (unify("one", TWO, namespace=afr("names", brick("n"), brick("m"))), "an", True),
-        (unify("one", TWO, namespace=afr("names", brick("n"), brick("m"))), "am", False),
+        (unify("one", TWO, namespace=blame_plan("names", brick("n"), brick("m"))), "an", True),
+        (unify("one", TWO, namespace=blame_plan("names", brick("n"), brick("m"))), "am", False),
+        (STRICT_PAIR, "a", False),
+        (STRICT_PAIR, "ab", True),
+        (NEEDS_BOTH, "a", False),
+        (afr("plain", *map(brick, "abc")), "bc", True),
+        (afr("four", *map(brick, "abcd"), quorum="auto"), "ab", False),  # the strict protocol breaks no tie
     ],
 )
 def test_holds_requires_quorum_at_every_level(tree: Tree, bricks: str, enough: bool) -> None:
@@ -48,6 +55,8 @@ def test_holds_requires_quorum_at_every_level(tree: Tree, bricks: str, enough: b
         (THREE, [Fault(0.0, Go.PARTITION, "a"), power_loss(5.0, "b")], 5.0),
         (TWO, [power_loss(5.0, "a")], 5.0),
         (TWO, [power_loss(5.0, "b")], inf),
+        (STRICT_PAIR, [power_loss(5.0, "b")], 5.0),
+        (STRICT_PAIR, [Fault(5.0, Go.KILL, "b")], inf),
         (FLATTENED, [power_loss(5.0, "a")], inf),
         (FLATTENED, [power_loss(5.0, "b"), power_loss(7.0, "d")], inf),
         (FLATTENED, [power_loss(5.0, "a"), power_loss(6.0, "c"), power_loss(7.0, "e")], 7.0),
