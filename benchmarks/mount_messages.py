@@ -29,7 +29,7 @@ from benchmarks.measure import QUICK, Scale
 from benchmarks.mounts import served_mirror
 from benchmarks.tables import Row, Table
 from tests.support.gluster.mounts import Mounted, mounted, require_fuse
-from tests.support.rules import BLAME, STRICT
+from tests.support.rules import BLAME_PAIR, STRICT
 
 FILES = 200
 TURNS = 3
@@ -38,7 +38,7 @@ SETTLE_SECONDS = 2.3
 RELEASE_SECONDS = 0.2
 """The time after a read in which its file is released."""
 
-MIRRORS = {"blame": ("ab", BLAME), "recommended": ("abc", STRICT)}
+MIRRORS = {"blame": ("ab", BLAME_PAIR), "recommended": ("abc", STRICT)}
 BOUNDS = {
     "cp -r": {"blame": 10.5, "recommended": 16},
     "git clone": {"blame": 20, "recommended": 32},

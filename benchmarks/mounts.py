@@ -18,7 +18,7 @@ from tests.support.gluster.glusterd import running_cluster
 from tests.support.gluster.mounts import blame_volume, bricks, mounted, served
 from tests.support.gluster.real_gluster import Gluster
 from tests.support.gluster.volfiles import volume
-from tests.support.rules import BLAME
+from tests.support.rules import BLAME_PAIR
 
 TURNS = 2
 BLOCKS = 200
@@ -78,7 +78,7 @@ def served_mirror(workdir: Path, names: str, options: Mapping[str, str]) -> Iter
 
 @contextmanager
 def served_mounted(workdir: Path) -> Iterator[Path]:
-    with served_mirror(workdir, "ab", BLAME) as spec, mounted(workdir, spec=spec) as mount:
+    with served_mirror(workdir, "ab", BLAME_PAIR) as spec, mounted(workdir, spec=spec) as mount:
         yield mount.path
 
 

@@ -33,6 +33,7 @@ end-volume
 volume mirror
   type cluster/afr
   option strict-writes off
+  option quorum-type none
   subvolumes a b
 end-volume
 volume server

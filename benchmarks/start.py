@@ -10,13 +10,15 @@ import attrs
 
 from benchmarks.measure import Case, Scale, interleave
 from benchmarks.tables import Row, Table
-from tests.support.gluster.mounts import prepare_workdir
+from tests.support.gluster.mounts import bricks, prepare_workdir
+from tests.support.gluster.volfiles import volume
+from tests.support.rules import BLAME_PAIR
 
 
 async def start(scale: Scale) -> Table:
     with TemporaryDirectory(prefix="volgraph-bench-") as name:
         workdir = Path(name)
-        prepare_workdir(workdir)
+        prepare_workdir(workdir, bricks("ab") + volume("mirror", "cluster/afr", BLAME_PAIR, *"ab"))
         commands = [
             [sys.executable, "-m", "volgraph", "--help"],
             [sys.executable, "-m", "volgraph", "ls", f"{workdir}/mirror.vol:/"],
