@@ -1,4 +1,4 @@
-"""Files that are removed from a completely full disk during an outage stay removed."""
+"""Under the blame rules, files that are removed from a completely full disk during an outage stay removed."""
 
 import itertools
 import os
@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 
 import volgraph
+from tests.support.rules import blame_mirror
 from tests.support.simulation.removal_scenarios import FILE_FOPS, gfid_of, unexpected_results
-from volgraph.translators import Afr, Posix
+from volgraph.translators import Posix
 
 pytestmark = [
     pytest.mark.anyio,
@@ -46,7 +47,8 @@ def use_all_inodes():
 
 
 def mirror():
-    return Afr("m", [Posix(name, directory=os.path.abspath(f"{name}/brick")) for name in "ab"], self_heal_daemon=False)
+    bricks = [Posix(name, directory=os.path.abspath(f"{name}/brick")) for name in "ab"]
+    return blame_mirror("m", bricks, self_heal_daemon=False)
 
 
 @pytest.mark.parametrize("fill", [use_all_blocks, use_all_inodes])

@@ -28,6 +28,7 @@ from tests.support.gluster.mounts import (
     VOLGRAPH,
     abort,
     afr_volume,
+    blame_volume,
     bricks,
     errno_of,
     mounted,
@@ -333,7 +334,7 @@ def test_status_distinguishes_down_volume_from_killed_mount(base: Path) -> None:
 
 
 def test_conflicting_file_gives_eio_until_resolved(base: Path) -> None:
-    with mounted(base) as mount:
+    with mounted(base, spec=bricks("ab") + blame_volume("mirror", "ab")) as mount:
         path = mount.path / "f"
         path.write_text("text")
         time.sleep(1.2)  # at least the default --cache, so that the kernel asks again

@@ -86,7 +86,6 @@ def test_stored_pair_needs_both_replicas_and_opens_whole(deployment):
         for words in (("check",), ("heal", "--until-healthy", "60"), ("status", "--check")):
             done = command(*words, spec)
             assert done.returncode == 0, done.stdout + done.stderr
-            assert "wait-for-peer" not in done.stdout + done.stderr
         assert "volgraph convert" in done.stdout
 
 

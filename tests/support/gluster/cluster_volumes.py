@@ -6,6 +6,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.support.commands import command
+from tests.support.gluster import volfiles
 from tests.support.gluster.glusterd import Volume
 from tests.support.gluster.real_gluster import Gluster, KernelCache, Mount
 from tests.support.scenarios.brick_contents import contents, differences, pending_heals, without_links
@@ -32,6 +33,6 @@ def mirrored_with_a_directory(volume: Volume, directory: Path) -> str:
     (directory / "local").mkdir()
     shown = command("show", "--format", "vol", volume.url)
     local = "volume local\n  type storage/posix\n  option directory local\nend-volume\n"
-    mirror = f"volume both\n  type cluster/afr\n  subvolumes local {volume.name}-watched\nend-volume\n"
+    mirror = volfiles.volume("both", "cluster/afr", {"quorum-type": "none"}, "local", f"{volume.name}-watched")
     (directory / "both.vol").write_text(shown.stdout + local + mirror)
     return f"{directory}/both.vol"

@@ -87,6 +87,8 @@ class Driver:
         self.stop_client()
         volfile = self.mirror.workdir / "client.vol"
         options = {"eager-entry-lock": "off", **self.options} if self.kind == "ours" else self.options
+        if len(self.mirror.bricks) == 2:  # GlusterFS's default; ours would need both bricks
+            options = {"quorum-type": "none", **options}
         volfile.write_text(replicate_volfile([brick.remote for brick in self.mirror.bricks], more=options))
         log = self.mirror.workdir / f"{self.top}.log"
         self._session = self._running.enter_context(Session.started(self.kind, volfile, log, self.mirror.directories))

@@ -22,7 +22,7 @@ import pytest
 from tests.support.cases import soak_except
 from tests.support.gluster.our_server import start_process
 from tests.support.gluster.volfiles import Option, volume
-from tests.support.rules import BLAME, STRICT
+from tests.support.rules import BLAME, BLAME_PAIR, STRICT
 from tests.support.waiting import wait_until
 
 TIMEOUT_SECONDS = 90.0
@@ -42,7 +42,7 @@ def afr_volume(name: str, children: str) -> str:
 
 
 def blame_volume(name: str, children: str) -> str:
-    return volume(name, "cluster/afr", BLAME, *children)
+    return volume(name, "cluster/afr", BLAME_PAIR if len(children) == 2 else BLAME, *children)
 
 
 def recommended_volume(more: Mapping[str, Option] | None = None) -> str:
