@@ -47,7 +47,12 @@ def test_example_spec_passes_volgraph_check(path: Path, capsys: pytest.CaptureFi
     assert (status, out.startswith(f"{path}: ok, ")) == (0, True)
     assert all(": warning: " in line for line in err.splitlines())
     if path.name != "stock-glusterfs-client.vol":  # a stock file has options that mean nothing here
-        expected = ("replicas allows split-brain", "the password is sent unencrypted", "option afr-dirty-xattr")
+        expected = (
+            "replicas allows split-brain",
+            "the password is sent unencrypted",
+            "option afr-dirty-xattr",
+            "is a pool",
+        )
         assert [line for line in err.splitlines() if not any(each in line for each in expected)] == []
 
 
@@ -229,9 +234,8 @@ def test_example_units_pass_systemd_verify(unit: Path, tmp_path: Path) -> None:
     assert (done.returncode, done.stdout + done.stderr) == (0, "")
 
 
-def test_check_warns_of_split_brain_only_for_remote_replicas(capsys: pytest.CaptureFixture[str]) -> None:
-    """Two local disks cannot be partitioned: every client reaches both."""
-    main(["check", f"{EXAMPLES}/mirror.vol"])
-    assert capsys.readouterr().err == ""
+def test_check_warns_of_split_brain_only_for_the_pair_without_a_quorum(capsys: pytest.CaptureFixture[str]) -> None:
     main(["check", f"{EXAMPLES}/two-servers.vol"])
+    assert "split-brain" not in capsys.readouterr().err
+    main(["check", f"{EXAMPLES}/several-remote.vol"])
     assert "1 of 2 replicas allows split-brain" in capsys.readouterr().err

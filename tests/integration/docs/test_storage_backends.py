@@ -42,7 +42,7 @@ def test_fsspec_brick_stores_plain_files_and_restores_lost_disk(tmp_path):
 
     def mirror():
         bricks = [Posix("disk", directory=str(disk)), FsspecBrick("url", url=f"file://{store}/")]
-        return volgraph.open_sync(Afr("mirror", bricks))
+        return volgraph.open_sync(Afr("mirror", bricks, quorum_type="none"))
 
     with mirror() as vol:
         vol.mkdir("/d")
