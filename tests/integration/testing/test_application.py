@@ -249,7 +249,7 @@ async def two_blocks(cluster):
         ({"scenario": under_faults(lambda vol: asyncio.sleep(0))}, ValueError, "nothing was tested"),
         ({"scenario": under_faults(lambda vol: asyncio.sleep(60))}, ValueError, "nothing was tested"),
         ({"factory": lambda disks: None}, TypeError, "translator"),
-        ({"copies": 2}, ValueError, "at least 3"),
+        ({"copies": 0}, ValueError, "copies=0"),
         ({"clients": 0}, ValueError, "clients=0"),
         ({"timeout": 0}, ValueError, "timeout=0"),
         ({"faults": ["fire"]}, ValueError, "partition"),

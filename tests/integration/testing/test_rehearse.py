@@ -21,11 +21,12 @@ from tests.support.paths import ROOT
 from volgraph import SpecError, Translator, testing
 from volgraph.testing.rehearsal import remedies
 from volgraph.testing.rehearsal.deployment import deploy
-from volgraph.testing.rehearsal.stage import Column
+from volgraph.testing.rehearsal.stage import SAFETY, Column
 from volgraph.volspec import parse
 
 PAGE = "docs/guide/rehearse.md"
 OPT_OUT = "strict-writes off"
+NO_QUORUM = "quorum-type none"
 
 
 def rehearse(spec, *situations, **options):
@@ -99,9 +100,46 @@ def test_predicted_stall_is_within_20_percent_of_real_servers(tmp_path):
 
 
 def test_strict_reads_do_not_protect_two_partitioned_replicas():
-    findings = rehearse(on_servers(2, "strict-reads on"), "partition").rows["partition"].findings
+    findings = rehearse(on_servers(2, NO_QUORUM, "strict-reads on"), "partition").rows["partition"].findings
 
     assert {"stale_reads", "conflicts"} <= findings.keys()
+
+
+def on_disk_and_server(count):
+    return on_disks(count).replace(
+        volume_block("b", "storage/posix", ["directory /absent/b"]), client("b", "b.invalid")
+    )
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("layout", [on_disks, on_servers, on_disk_and_server])
+def test_plain_pair_has_no_stale_read_conflict_or_silent_loss(layout):
+    rows = rehearse(layout(2)).rows
+
+    assert ("silent" in rows) == (layout is not on_disks)
+    assert not [(name, column) for name, row in rows.items() for column in SAFETY if column in row.findings]
+    assert [name for name, row in rows.items() if row.refused_writes] == ["unhealed"]
+    assert not rows["fails"].findings
+    assert not rows["lost"].findings
+
+
+def test_refusal_after_the_loss_of_the_only_current_replica_is_no_silent_loss():
+    result = rehearse(on_disks(2), "unhealed", seconds=0)
+    row = result.rows["unhealed"]
+
+    assert list(row.findings) == ["writable"]
+    assert row.refused_writes.cases == ["a misses a write, then b is lost"]
+    assert re.search(r"(?m)none +refused +none\n\nrefused: .*quorum-count 2", str(result))
+    assert "refused writes: a misses" in result.timelines("unhealed")
+
+
+@pytest.mark.parametrize(
+    ("options", "is_silent"), [([NO_QUORUM], True), (["quorum-type fixed", "quorum-count 2"], False)], ids=str
+)
+def test_pair_with_a_quorum_option_loses_the_write_silently_or_never_takes_it(options, is_silent):
+    row = rehearse(on_disks(2, *options), "unhealed", seconds=0).rows["unhealed"]
+
+    assert ("lost_writes" in row.findings, row.refused_writes) == (is_silent, None)
 
 
 def test_bricks_of_one_host_fail_together():
@@ -132,7 +170,9 @@ def test_encrypted_write_on_a_surviving_disk_is_not_lost():
 
 
 def test_conflict_that_a_policy_resolves_is_reported():
-    assert "conflicts" in rehearse(on_disks(2, "favorite-child-policy newest"), "in-turn").rows["in-turn"].findings
+    spec = on_disks(2, NO_QUORUM, "favorite-child-policy newest")
+
+    assert "conflicts" in rehearse(spec, "in-turn").rows["in-turn"].findings
 
 
 class NoSync(Translator):
@@ -152,12 +192,15 @@ def test_power_loss_finds_a_plugin_that_skips_fsync(brick):
 
 # --- remedies ---------------------------------------------------------------------------------------------------------
 
+STRICT_PAIR = {"strict-writes": "on", "quorum-type": ""}
+BOTH = {"quorum-type": "fixed", "quorum-count": "2"}
+
 
 def test_option_that_does_not_clear_the_cell_is_not_suggested(monkeypatch):
     useless = remedies.Remedy(["conflicts"], lambda node: {"choose-local": "off"})
     monkeypatch.setattr(remedies, "REMEDIES", (useless,))
 
-    result = rehearse(on_disks(2), "in-turn", remedies=True)
+    result = rehearse(on_disks(2, NO_QUORUM), "in-turn", remedies=True)
 
     assert (result.reruns, result.rows["in-turn"].findings["conflicts"].remedy) == (1, {})
 
@@ -165,12 +208,21 @@ def test_option_that_does_not_clear_the_cell_is_not_suggested(monkeypatch):
 @pytest.mark.parametrize(
     ("spec", "situation", "column", "options", "costs"),
     [
-        (on_disks(2), "in-turn", "conflicts", {"quorum-type": "fixed", "quorum-count": "2"}, ["readable", "writable"]),
-        nightly(on_servers(2), "silent", "stall", {"laggard-timeout": "2"}, []),
+        (on_disks(2, NO_QUORUM), "in-turn", "conflicts", STRICT_PAIR, ["readable", "writable"]),
+        nightly(
+            on_disks(2, NO_QUORUM, "favorite-child-policy newest"),
+            "in-turn",
+            "conflicts",
+            BOTH,
+            ["readable", "writable"],
+        ),
+        nightly(on_disks(2, "quorum-type auto"), "fails", "writable", STRICT_PAIR, []),
+        nightly(on_disks(2, OPT_OUT), "fails", "writable", {"strict-writes": "on"}, []),
+        nightly(on_servers(2, NO_QUORUM), "silent", "stall", {"laggard-timeout": "2"}, []),
         soak(on_disks(3, OPT_OUT), "unhealed", "lost_writes", {"strict-writes": "on"}, []),
         soak(on_servers(3, OPT_OUT), "partition", "stale_reads", {"strict-reads": "on"}, []),
     ],
-    ids=["quorum", "laggard", "strict-writes", "strict-reads"],
+    ids=["strict-pair", "quorum", "first-decides", "needs-both", "laggard", "strict-writes", "strict-reads"],
 )
 def test_remedy_is_reported_with_its_costs(spec, situation, column, options, costs):
     finding = rehearse(spec, situation, remedies=True).rows[situation].findings[column]
@@ -192,11 +244,13 @@ def candidates(spec, column):
     ("spec", "expected"),
     [
         (on_servers(3), {"quorum-wait", "ping-timeout"}),
+        (on_servers(2), {"quorum-wait", "ping-timeout"}),
+        (on_servers(2, "quorum-type fixed", "quorum-count 2"), {"quorum-wait", "ping-timeout"}),
         (tree(), {"quorum-wait", "ping-timeout"}),
         (on_servers(3, "replicate *:2"), {"quorum-wait", "ping-timeout", "laggard-timeout"}),
         (on_disks(3, OPT_OUT), {"strict-reads", "strict-writes", "laggard-timeout"}),
     ],
-    ids=["strict", "flattened", "guarded", "opted-out"],
+    ids=["strict", "pair", "pair-without-failover", "flattened", "guarded", "opted-out"],
 )
 def test_remedies_set_nothing_that_is_derived(spec, expected):
     tried = (options for column in Column for changes in candidates(spec, column) for options in changes.values())
@@ -208,11 +262,11 @@ def test_top_of_a_tree_that_opts_out_is_made_strict():
     assert {"top": {"strict-writes": "on"}} in candidates(tree(OPT_OUT), Column.LOST_WRITES)
 
 
-def test_pair_with_a_finding_is_advised_to_add_a_replica():
-    assert re.search(
-        r"(?m)^note: top .* fewer than 3 replicas.* volgraph convert", str(rehearse(on_disks(2), "in-turn"))
-    )
-    assert "note:" not in str(rehearse(on_disks(2), "healthy"))
+def test_blame_pair_with_a_finding_is_advised_to_convert():
+    spec = on_disks(2, NO_QUORUM)
+
+    assert re.search(r"(?m)^note: top .* option quorum-type.* volgraph convert", str(rehearse(spec, "in-turn")))
+    assert "note:" not in str(rehearse(spec, "healthy"))
 
 
 @pytest.mark.parametrize(("options", "is_noted"), [((), True), (["strict-writes on"], False), ([OPT_OUT], False)])
@@ -223,7 +277,7 @@ def test_report_says_that_stored_bricks_may_have_weaker_rules(options, is_noted)
 
 
 def test_lack_of_time_is_reported_and_suggests_nothing():
-    result = rehearse(on_disks(2), "in-turn", remedies=True, seconds=0)
+    result = rehearse(on_disks(2, NO_QUORUM), "in-turn", remedies=True, seconds=0)
     row = result.rows["in-turn"]
 
     assert (row.runs, row.planned, row.findings["conflicts"].remedy) == (1, 2, None)
@@ -384,14 +438,14 @@ def test_json_and_timeline_show_the_same_run():
     arguments = "rehearse", "examples/mirror.vol", "--seconds", "0", "--timeline", "unhealed"
     row = json.loads(command(*arguments, "--format", "json", cwd=ROOT).stdout)["situations"]["unhealed"]
 
-    assert (row["runs"], row["lost_writes"], row["conflicts"]) == (1, True, False)
-    assert row["findings"]["lost_writes"]["timeline"] in command(*arguments, cwd=ROOT).stdout
+    assert (row["runs"], row["lost_writes"], row["refused_writes"], row["conflicts"]) == (1, False, True, False)
+    assert row["findings"]["writable"]["timeline"] in command(*arguments, cwd=ROOT).stdout
     assert command(*arguments[:-1], "partition", cwd=ROOT).returncode == 2
 
 
 def test_rehearsal_runs_and_draws_inside_an_event_loop():
     async def cell():
-        return rehearse(on_disks(2), "unhealed", seconds=0).rows["unhealed"].findings["lost_writes"].story
+        return rehearse(on_disks(2), "unhealed", seconds=0).rows["unhealed"].refused_writes.story
 
     story = anyio.run(cell)
 

@@ -282,14 +282,17 @@ def _unreadable(stage: SpecStage, played: Played) -> Iterator[Violation]:
     for read in (done for done in played.done if done.client == LAST and not done.acked):
         if (put := acked.get(read.key)) is None or (stage.conflicts and not stage.destroyed and read.error == "EIO"):
             continue
-        is_down, holders = read.error == "ENOTCONN" and stage.destroyed, played.reached(put)
-        if is_down and holders - stage.destroyed:
+        is_down = read.error == "ENOTCONN" and stage.destroyed
+        if is_down and played.reached(put) - stage.destroyed:
             continue
-        kind = REFUSED if is_down and _has_surviving_peer(stage, holders) else "lost"
+        kind = REFUSED if is_down and _has_stale_peer(stage, played, put) else "lost"
         yield Violation(kind, f"'put {put.value}' was acknowledged, but the last read is '{read}'", [put, read])
 
 
-def _has_surviving_peer(stage: SpecStage, holders: set[str]) -> bool:
-    """Return whether these disks belong to a mirror of which another disk is intact."""
+def _has_stale_peer(stage: SpecStage, played: Played, put: Done) -> bool:
+    """Return whether an intact replica lacks a put because it had failed, and not because of a placement rule."""
+    holders = played.reached(put)
+    failed = {line.who for line in played.faults if line.does == "dies" and line.seconds <= put.called}
+    stale = failed - stage.destroyed
     mirrors = ({disk for unit in units for disk in unit.disks} for units in stage.deployment.mirrors)
-    return bool(holders) and any(holders <= disks and disks - stage.destroyed for disks in mirrors)
+    return bool(holders) and any(holders <= disks and disks & stale for disks in mirrors)
