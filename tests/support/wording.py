@@ -23,6 +23,7 @@ from unittest import mock
 from tests.support.commands import command
 from tests.support.mirrors import mirror_volfile
 from tests.support.paths import ROOT
+from volgraph.graph.runtime.tickets import TicketFiles
 
 GOLDEN = ROOT / "tests/integration/cli/wording.txt"
 SITUATIONS = {}
@@ -31,6 +32,7 @@ VARIABLE = {
     r"[\d.]+ [KMGTP]?i?B of [\d.]+ [KMGTP]?i?B free": "1.0 GiB of 2.0 GiB free",
     r"(\d{4}-\d\d-\d\d )?\b\d\d:\d\d(:\d\d)?\b": "12:00",
     r"(?<=-)\d{4}-\d\d-\d\d": "2025-12-31",
+    re.escape(TicketFiles().holder): "user@host",
     r"127\.0\.0\.1:\d+": "127.0.0.1:24007",
 }
 """What differs between runs, and the text that stands for it."""
@@ -221,8 +223,30 @@ def forgetting_a_replica(terminal):
 
 
 @situation
-def conflict(terminal):
+def stale_replica_without_its_peer(terminal):
     used_mirror(terminal)
+    write_without(terminal, "b", "second")
+    os.rename("a", "unplugged")
+    terminal.show("status m.vol")
+    terminal.show("accept --anyway m.vol b")
+    os.rename("unplugged", "a")
+    terminal.show("status m.vol")
+
+
+@situation
+def stored_pair(terminal):
+    used_mirror(terminal, "ab", "strict-writes off")
+    Path("m.vol").write_text(Path("m.vol").read_text().replace("option strict-writes off", ""))
+    os.rename("b", "unplugged")
+    terminal.show("status m.vol")
+    os.rename("unplugged", "b")
+    terminal.show("convert m.vol")
+    terminal.show("status m.vol")
+
+
+@situation
+def conflict(terminal):
+    used_mirror(terminal, "ab", "strict-writes off", "quorum-type none")
     write_without(terminal, "b", "written on a")
     write_without(terminal, "a", "written on b, later")
     terminal.show("status m.vol")

@@ -8,7 +8,7 @@ import pytest
 import volgraph
 from tests.support.commands import command
 from tests.support.init import fill, snapshot, succeeds
-from volgraph.translators import Afr, Client, Memory, Posix, Server, Unify
+from volgraph.translators import Afr, Client, Memory, Posix, Server, Trash, Unify
 
 STALE = ", but reads may then be stale"
 
@@ -53,7 +53,11 @@ def claim_of(spec, *others):
     ("top", "claim"),
     [
         (Memory("a"), ""),
-        (mirror("ab"), "any one brick" + STALE),
+        (mirror("ab"), "any one brick"),
+        (mirror("ab", quorum_type="fixed", quorum_count=2), "no brick"),
+        (mirror("ab", strict_writes=False), "no brick"),
+        (mirror("ab", favorite_child_policy="newest"), "no brick"),
+        (mirror("ab", quorum_type="none"), "any one brick" + STALE),
         (mirror("ab", quorum_type="auto"), "any one brick except a"),
         (mirror("abc"), "any one brick"),
         (mirror("abc", strict_writes=False), "any one brick" + STALE),
@@ -65,6 +69,7 @@ def claim_of(spec, *others):
         (tree("ab", "cd", "ef"), "any 2 bricks, or any one site"),
         (tree("abc", "de"), "any 2 bricks, or any one site except abc"),
         (pool(mirror("abc"), mirror("def", "n"), namespace=mirror("xyz", "names")), "any one brick"),
+        (pool(mirror("ab"), mirror("cd", "n"), namespace=mirror("xy", "names")), "any one brick"),
         (pool(mirror("abc"), Memory("d"), namespace=Memory("names")), "any one brick except d, names"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
@@ -77,6 +82,18 @@ def test_claim_about_servers_is_conditional_without_their_specs():
     assert outlives(Afr("m", [*map(client, "abc")])) == "any one server, if its servers export bricks"
     assert outlives(Afr("m", [*map(client, "abc")]), *map(Memory, "abc")) == "any one server"
     assert outlives(client("a")) == ""
+
+
+def test_pair_over_servers_fails_over_under_conditions():
+    claim = outlives(Afr("m", [*map(client, "ab")]), *map(Memory, "ab"))
+    assert claim == "any one server, if its bricks are new or converted and its ticket is on a third host"
+    claim = outlives(Afr.recommended("m", [Posix("a", directory="a"), client("b")]), Memory("b"))
+    assert claim == "any one brick or server"
+
+
+def test_pair_needs_both_servers_if_one_exports_no_brick():
+    assert outlives(Afr("m", [*map(client, "ab")]), Trash("a", [Memory("a0")]), Memory("b")) == "no server"
+    assert "so it needs both replicas" in command("check", "0.vol", "1.vol", "2.vol").stderr
 
 
 def test_servers_of_one_host_fail_together():

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 import pytest
 
 import volgraph
-from tests.support.sharing.client_processes import write_mirror_spec
+from tests.support.mirror_kinds import PAIR
 from tests.support.status import printed_commands
 from volgraph.admin import admin_of
 from volgraph.command import main
@@ -22,9 +22,15 @@ from volgraph.graph import ROOT_GFID, Call, Loc
 from volgraph.translators.cluster.afr.default.heal import conflict_copies
 
 
+def write_blame_pair(directory):
+    PAIR.make_directories(directory)
+    (directory / "mirror.vol").write_text(PAIR.disk_volfile())
+    return str(directory / "mirror.vol")
+
+
 @pytest.fixture
 def spec(tmp_path):
-    spec = write_mirror_spec(tmp_path)
+    spec = write_blame_pair(tmp_path)
     with volgraph.open_sync(spec) as vol:
         vol.write_bytes("/file", b"start")
         vol.makedirs("/table/part")
@@ -339,7 +345,7 @@ class TestMirrorBelowUnify:
 
     @pytest.fixture
     def spec(self, tmp_path):
-        spec = write_mirror_spec(tmp_path)
+        spec = write_blame_pair(tmp_path)
         (tmp_path / "names").mkdir()
         with open(spec, "a") as file:
             file.write("volume names\n type storage/posix\n option directory names\nend-volume\n")

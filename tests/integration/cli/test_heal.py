@@ -405,7 +405,8 @@ def test_forget_hint_for_offline_replica_shows_newest_remaining_mtime(run: Runne
     """Following the hint could abandon newer files, so the refusal shows the age of the remaining ones."""
     put(tmp_path, {"text": "first"})
     (tmp_path / "c").mkdir()
-    spec = (tmp_path / "m.vol").read_text().replace("subvolumes a b", "option strict-writes off\nsubvolumes a b c")
+    spec = (tmp_path / "m.vol").read_text().replace("subvolumes a b", "subvolumes a b c")
+    spec = spec.replace("quorum-type none", "quorum-type auto")
     brick = "volume c\n  type storage/posix\n  option directory ${dir}/c\nend-volume\n"
     (tmp_path / "m.vol").write_text(brick + spec)
     assert run("cp", "text", "m.vol:/x")[0] == 0

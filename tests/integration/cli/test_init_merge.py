@@ -32,8 +32,8 @@ def versions():
 
 def join():
     """Make `a` and `b` replicas of two mirrors, and accept `b` into the mirror of `a`."""
-    succeeds("init", "m.vol", "a", "gone")
-    succeeds("init", "other.vol", "b", "spare")
+    succeeds("init", "--glusterfs-rules", "m.vol", "a", "gone")
+    succeeds("init", "--glusterfs-rules", "other.vol", "b", "spare")
     Path("m.vol").write_text(Path("m.vol").read_text().replace("directory gone", "directory b"))
     return command("accept", "--join", "m.vol", "gone")
 
@@ -49,7 +49,7 @@ def resume():
 
 def accept():
     """Replace a replica of the mirror of `a` with `b`, which has never been a brick."""
-    succeeds("init", "m.vol", "a", "gone")
+    succeeds("init", "--glusterfs-rules", "m.vol", "a", "gone")
     Path("m.vol").write_text(Path("m.vol").read_text().replace("directory gone", "directory b"))
     return command("accept", "m.vol", "gone")
 

@@ -88,12 +88,18 @@ def test_glusterfs_rules_are_on_every_mirror_and_no_brick_is_marked(shape, count
 # --- the command line -------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("words", ["", "a b", "a --trash", "a b --offsite far", "localhost:/a localhost:/b --deploy D"])
-def test_fewer_than_three_members_are_refused(words):
-    assert "3 members" in refused("--recommended", "m.vol", *words.split(), status=2)
+@pytest.mark.parametrize("words", ["", "a"])
+def test_fewer_than_two_members_are_refused(words):
+    assert "2 members" in refused("--recommended", "m.vol", *words.split(), status=2)
 
 
-@pytest.mark.parametrize("words", ["a b c --pool", "a b c --glusterfs-rules", "a b --pool --replicas 2", "--resume"])
+@pytest.mark.parametrize("words", ["a b", "a --trash", "a b --offsite far", "a b --pool --replicas 2"])
+def test_recommended_mirror_needs_no_third_member(words):
+    succeeds("init", "--recommended", "m.vol", *words.split())
+    assert strict_mirrors("m.vol") == (["mirror1", "namespace"] if "--pool" in words else ["mirror"])
+
+
+@pytest.mark.parametrize("words", ["a b c --pool", "a b c --glusterfs-rules", "--resume"])
 def test_contradicting_flag_is_refused(words):
     refused("--recommended", "m.vol", *words.split(), status=2)
 
@@ -274,8 +280,8 @@ def test_strict_members_are_refused_with_glusterfs_rules():
     assert "omit --glusterfs-rules" in refused("--glusterfs-rules", "m.vol", *"abc")
 
 
-@pytest.mark.parametrize("words", ["a b", "a b c --pool"])
-def test_pair_or_pool_is_refused_without_a_hint_to_convert_it(words):
+@pytest.mark.parametrize("words", ["a b --glusterfs-rules", "a b c --pool"])
+def test_blame_pair_or_pool_is_refused_without_a_hint_to_convert_it(words):
     succeeds("init", "lost.vol", *words.split())
 
     assert printed_commands(refused("--recommended", "m.vol", *filter(os.path.isdir, "abc"))) == []

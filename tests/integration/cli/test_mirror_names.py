@@ -10,6 +10,7 @@ import pytest
 import volgraph
 from tests.support.cluster.mode_specs import local_spec
 from tests.support.commands import command
+from tests.support.rules import BLAME_PAIR
 from volgraph.translators.cluster.afr.mirror.membership import monitor
 
 
@@ -53,7 +54,7 @@ def test_hinted_accept_starts_a_new_mirror_on_a_used_disk(tmp_path):
 
 @pytest.mark.anyio
 async def test_reload_that_renames_the_mirror_remembers_the_stale_replica(tmp_path):
-    spec = local_spec(tmp_path, False, "ab", "old")
+    spec = local_spec(tmp_path, False, "ab", "old", BLAME_PAIR)
     text = Path(spec).read_text().replace("subvolumes a b", "subvolumes b a").replace("volume old", "volume new")
     async with volgraph.open(spec, reloadable=True) as vol:
         await vol.write_bytes("/file", b"stale")

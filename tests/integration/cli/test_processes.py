@@ -162,7 +162,7 @@ def test_killed_server_is_reported_and_healed_after_restart(
     assert up[0] == 0
     assert up[1].splitlines()[:3] == ["healthy", "", "mirror (cluster/afr) up, 0 to be healed"]
     assert "far (protocol/client) down: " in down
-    assert "pending      /new  on far\n" in info
+    assert "pending      /new  on far  (waiting for far)\n" in info
     assert healed[0] == 0
     assert healed[1].splitlines()[-1].endswith("0 pending, 0 in conflict, 0 failed")
     for name in ("text", "new"):
@@ -264,10 +264,10 @@ def test_full_demo_passes_its_checks_and_cleans_up(tmp_path: Path) -> None:
 
 @contextmanager
 def running_demo(directory: Path, *flags: str, command: list[str] = VOLGRAPH) -> Iterator[subprocess.Popen[str]]:
-    """Run the demo in a process group of its own. Afterwards, assert that it has left no process and no file."""
+    """Run the demo in a process group of its own. Afterwards, assert that it has left no process, file or ticket."""
     with subprocess.Popen(
         [*command, "demo", *flags, "--files", "50"],
-        env={**os.environ, "TMPDIR": str(directory)},
+        env={**os.environ, "TMPDIR": str(directory), "XDG_STATE_HOME": str(directory / "state")},
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
@@ -290,7 +290,9 @@ def test_default_demo_passes_its_checks_in_under_60_lines(tmp_path: Path) -> Non
     assert (demo.returncode, errors) == (0, ""), output
     assert len(output.splitlines()) < 60
     assert "$ volgraph init mirror.vol " in output
-    assert re.findall(r"^   (degraded|healthy|ok)\b", output, re.MULTILINE)[-5:] == ["degraded", "healthy", *["ok"] * 3]
+    assert "it waits for b, which may have newer data" in output
+    verdicts = re.findall(r"^   (volgraph|healthy|ok)\b", output, re.MULTILINE)
+    assert verdicts[-5:] == ["volgraph", "ok", "healthy", "ok", "ok"]
 
 
 @pytest.mark.parametrize(("number", "command"), [(signal.SIGTERM, "serve"), nightly(signal.SIGINT, "cp")])

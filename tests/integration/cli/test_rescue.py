@@ -3,17 +3,25 @@
 import errno
 import os
 
+import pytest
+
 import volgraph
-from tests.support.sharing.client_processes import write_mirror_spec
+from tests.support.mirror_kinds import PAIR
 from volgraph.cli.cp import mirrors_above
 from volgraph.command import main
 from volgraph.graph import ROOT_GFID
 from volgraph.translators import Posix
 
 
-def test_cp_from_one_replica_warns_about_partial_file(tmp_path, monkeypatch, capsys):
-    spec = write_mirror_spec(tmp_path)
+@pytest.fixture
+def spec(tmp_path):
+    """A pair under the blame rules. A strict one refuses a write that a replica has no space for."""
+    PAIR.make_directories(tmp_path)
+    (tmp_path / "mirror.vol").write_text(PAIR.disk_volfile())
+    return str(tmp_path / "mirror.vol")
 
+
+def test_cp_from_one_replica_warns_about_partial_file(spec, tmp_path, monkeypatch, capsys):
     def full(*args):
         raise OSError(errno.ENOSPC, "full")
 
@@ -38,8 +46,8 @@ def test_cp_from_one_replica_warns_about_partial_file(tmp_path, monkeypatch, cap
     assert sorted(os.listdir(tmp_path / "saved")) == ["video", "whole"]
 
 
-def test_cp_from_one_replica_warns_if_partial_flag_is_unreadable(tmp_path, monkeypatch):
-    spec, lookup = write_mirror_spec(tmp_path), Posix.lookup
+def test_cp_from_one_replica_warns_if_partial_flag_is_unreadable(spec, tmp_path, monkeypatch):
+    lookup = Posix.lookup
     with volgraph.open_sync(spec) as vol:
         vol.write_bytes("/f", b"data")
         key = mirrors_above(vol.graph, "b")[0].partial_file_key()

@@ -18,7 +18,7 @@ from tests.support.commands import VOLGRAPH, command, shell_environment
 from tests.support.docs import code_blocks
 from tests.support.gluster.volfiles import volume
 from tests.support.mirror_kinds import PAIR, RECOMMENDED, on_both_kinds, on_recommended
-from tests.support.rules import BLAME, STRICT
+from tests.support.rules import BLAME, BLAME_PAIR, STRICT
 from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph.cli import heal_wait
 from volgraph.cli.demo.mirror import differences
@@ -283,12 +283,28 @@ def test_timeout_ends_a_heal_whose_server_freezes(cluster, spec, tmp_path):
 
 
 @pytest.fixture
-def local_spec(cluster):
-    spec = cluster.spec(cluster.brick("a") + cluster.brick("b") + volume("mirror", "cluster/afr", NO_HEALER, *"ab"))
+def local_spec(request, cluster):
+    options = NO_HEALER | getattr(request, "param", {})
+    spec = cluster.spec(cluster.brick("a") + cluster.brick("b") + volume("mirror", "cluster/afr", options, *"ab"))
     write(spec, b"old")
     return spec
 
 
+under_blame_rules = pytest.mark.parametrize("local_spec", [BLAME_PAIR], indirect=True, ids=["blame"])
+
+
+def test_until_healthy_lets_the_survivor_of_a_pair_stop(local_spec, tmp_path):
+    for name in "ab":
+        (tmp_path / name).rename(tmp_path / "offline")
+        write(local_spec, f"without {name}".encode())
+        (tmp_path / "offline").rename(tmp_path / name)
+        done = command("heal", "--until-healthy", str(HANG_SECONDS - 10), local_spec)
+        assert (done.returncode, done.stderr) == (0, "")
+
+    assert (tmp_path / "b/file").read_text() == "without b"
+
+
+@under_blame_rules
 def test_split_brain_fails_without_waiting_for_the_timeout(local_spec, tmp_path):
     for name in "ab":
         (tmp_path / name).rename(tmp_path / "offline")
@@ -310,6 +326,7 @@ def test_documented_restart_recipe_stops_at_first_failure(local_spec, tmp_path):
     assert (done.returncode, (tmp_path / "restarted").read_text().split()) == (1, ["srv1", "srv2"])
 
 
+@under_blame_rules
 def test_until_healthy_scrubs_suspect_brick(local_spec, tmp_path):
     owner = tmp_path / "b/.glusterfs/volgraph.owner"
     owner.write_bytes(owner.read_bytes().replace(b"suspect 0", b"suspect 1"))

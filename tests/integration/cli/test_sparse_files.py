@@ -50,7 +50,7 @@ def test_drain_keeps_holes(tmp_path):
 
 @pytest.mark.parametrize("same_gfid", [False, True])
 def test_conflict_copy_keeps_holes(tmp_path, same_gfid):
-    with volgraph.open_sync(spec(tmp_path, "afr")) as volume:
+    with volgraph.open_sync(spec(tmp_path, "afr", "strict-writes off")) as volume:
         if same_gfid:
             volume.write_bytes("/image", b"old")
     for name in "ab":
@@ -98,7 +98,7 @@ sys.exit(main(sys.argv[1:]))
 
 @pytest.mark.parametrize("words", [("scrub", "v.vol"), ("resolve", "v.vol:/image", "source=a")])
 def test_sigterm_stops_the_comparison_of_a_huge_file(tmp_path, words):
-    with volgraph.open_sync(spec(tmp_path, "afr")) as volume:
+    with volgraph.open_sync(spec(tmp_path, "afr", "strict-writes off")) as volume:
         volume.write_bytes("/image", b"old")
     for name in "ab":
         with (tmp_path / name / "image").open("wb") as file:

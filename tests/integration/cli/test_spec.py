@@ -125,7 +125,7 @@ def test_check_accepts_sibling_bricks_with_common_name_prefix(run: Runner, tmp_p
 
     assert run("check", "m.vol")[:2] == (
         0,
-        "m.vol: ok, 3 volumes, top m\nm.vol: outlives any one brick, but reads may then be stale\n",
+        "m.vol: ok, 3 volumes, top m\nm.vol: outlives any one brick\n",
     )
 
 

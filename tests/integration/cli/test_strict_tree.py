@@ -234,7 +234,7 @@ def test_stored_tree_of_mirrors_is_converted_by_the_hint_of_init():
         ("--glusterfs-rules a b c", "one strict mirror"),
         ("a b c", "volgraph convert top.vol"),
         ("--recommended a b c", "keeps it from opening"),
-        ("a b", ""),  # it is guarded, and no pair can be stronger
+        ("a b", "list the leaves in this spec"),
     ],
 )
 def test_check_finds_a_strict_mirror_in_the_spec_of_a_server(words, warning):
@@ -245,4 +245,4 @@ def test_check_finds_a_strict_mirror_in_the_spec_of_a_server(words, warning):
     assert "strict" not in command("check", "top.vol", "top.a.vol").stderr
     done = command("check", "top.vol", "site.vol")
     found = [line for line in done.stderr.splitlines() if "strict" in line]
-    assert (done.returncode, [warning in line for line in found]) == (0, [True] * bool(warning))
+    assert (done.returncode, [warning in line for line in found]) == (0, [True])

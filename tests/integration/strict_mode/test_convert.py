@@ -20,15 +20,19 @@ from tests.support.commands import command, shell
 from tests.support.gluster.our_server import our_server
 from tests.support.gluster.volfiles import client_volume, volume
 from tests.support.reloading import service
+from tests.support.rules import BLAME_PAIR
 from volgraph.graph import Translator, fail
 from volgraph.translators import Memory
 from volgraph.translators.cluster.afr.conversion import Converter
+from volgraph.translators.cluster.afr.mirror import superblock
 from volgraph.translators.cluster.afr.strict.holds import DIRTY_KEY
 from volgraph.translators.cluster.afr.strict.sweep import Sweeper
 from volgraph.translators.common.parking import RECORD_KEY
 from volgraph.translators.storage.memory import MemoryStore
 from volgraph.translators.storage.posix.fops import xattr_ops
 from volgraph.translators.storage.strict_mode import MODE_KEY, Mode
+
+(TIEBREAK_KEY,) = superblock.keys("mirror", ["tiebreak"])
 
 
 def fails_with(code):
@@ -47,8 +51,9 @@ def no_sweeps(monkeypatch):
 class Bricks:
     """Memory bricks that outlast their graphs. Once `budget` changes have reached them, the client counts as killed."""
 
-    def __init__(self):
-        self.stores, self.budget = {name: MemoryStore() for name in "abc"}, float("inf")
+    def __init__(self, names="abc"):
+        self.names = names
+        self.stores, self.budget = {name: MemoryStore() for name in names}, float("inf")
         bricks = self
 
         @attrs.define(eq=False)
@@ -67,8 +72,10 @@ class Bricks:
         self.types = {"test/kept": PersistentMemory, "test/fuse": ChangeLimiter}
 
     def spec(self, strict):
-        stacks = (volume(f"{each}0", "test/kept", {}) + volume(each, "test/fuse", {}, f"{each}0") for each in "abc")
-        return "".join(stacks) + mirror_volume(strict, options={"self-heal-daemon": "off"})
+        names = self.names
+        stacks = (volume(f"{each}0", "test/kept", {}) + volume(each, "test/fuse", {}, f"{each}0") for each in names)
+        rules = BLAME_PAIR if len(names) == 2 and not strict else {}
+        return "".join(stacks) + mirror_volume(strict, names, options={"self-heal-daemon": "off", **rules})
 
     def open(self, strict):
         return volgraph.open(self.spec(strict), types=self.types)
@@ -77,11 +84,11 @@ class Bricks:
         return volgraph.convert(self.spec(strict), types=self.types)
 
     async def fill(self, strict, removed="/gone/a/b/c"):
-        """Leave changes and removals that replica c has missed."""
+        """Leave changes and removals that the last replica has missed."""
         async with self.open(strict) as vol:
             await vol.makedirs(removed)
             await vol.write_bytes("/file", b"old")
-            vol.graph.node("c0").crash()
+            vol.graph.node(f"{self.names[-1]}0").crash()
             await vol.write_bytes("/file", b"new")
             await vol.rmtree("/gone")
 
@@ -94,8 +101,9 @@ class Bricks:
 @pytest.mark.parametrize(
     ("to_strict", "ends_strict"), [(True, True), (False, False), nightly(True, False), nightly(False, True)]
 )
-async def test_conversion_survives_a_kill_at_every_step(no_sweeps, to_strict, ends_strict):
-    bricks = Bricks()
+@pytest.mark.parametrize("names", ["ab", "abc"])
+async def test_conversion_survives_a_kill_at_every_step(no_sweeps, names, to_strict, ends_strict):
+    bricks = Bricks(names)
     await bricks.fill(not to_strict, "/gone")
     assert (RECORD_KEY in bricks.xattr_keys()) != to_strict
     filled = bricks.stores
@@ -118,12 +126,12 @@ async def test_conversion_survives_a_kill_at_every_step(no_sweeps, to_strict, en
         assert await bricks.convert(ends_strict) == []
         async with bricks.open(ends_strict) as vol:
             assert (await vol.heal()).clean
-            for name in "abc":
+            for name in names:
                 image = vol.graph.node(f"{name}0").image()
                 assert image.keys() - {"/"} == {"/file"}
                 assert bytes(image["/file"].content) == (b"newer" if serving else b"new")
         if not ends_strict:
-            assert bricks.xattr_keys().isdisjoint((RECORD_KEY, DIRTY_KEY, MODE_KEY))
+            assert bricks.xattr_keys().isdisjoint((RECORD_KEY, DIRTY_KEY, MODE_KEY, TIEBREAK_KEY))
             assert {len(store.inodes) for store in bricks.stores.values()} == {len(MemoryStore().inodes) + 1}
         if not was_killed:
             break
@@ -363,8 +371,7 @@ def test_init_resume_fills_and_converts_served_bricks(tmp_path):
     assert (marked(tmp_path), (tmp_path / "c/file").read_text()) == ("abc", "data")
 
 
-def test_init_recommended_refuses_two_members_and_stored_blame_bricks(tmp_path):
-    assert command("init", "--recommended", "new.vol", "a", "b", cwd=tmp_path).returncode == 2
+def test_init_recommended_refuses_stored_blame_bricks(tmp_path):
     write(local_spec(tmp_path, False))
     assert command("init", "--recommended", "new.vol", "a", "b", "c", cwd=tmp_path).returncode == 1
     assert not (tmp_path / "new.vol").exists()
