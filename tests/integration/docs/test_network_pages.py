@@ -130,6 +130,9 @@ def test_pair_grows_into_a_tree_that_survives_the_documented_failures(reader: Re
     reader.run("./start.sh east1 east2 &")
     pair = reader.jobs[-1]
     reader.run("volgraph heal --until-healthy 60 --wait 60 pair.vol && volgraph cp first pair.vol:/")
+    options = "option strict-writes off\n  option quorum-type auto"
+    edit(reader.directory / "pair.vol", "type cluster/afr", f"type cluster/afr\n  {options}")
+    reader.run("volgraph convert pair.vol")
     reader.run("kill $(cat east1.pid east2.pid)")
     pair.wait(HANG_SECONDS)
 
