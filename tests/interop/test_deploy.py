@@ -506,9 +506,8 @@ def test_stale_one_of_two_servers_waits_for_its_peer(pair):
 
 
 def wait_until_ticket_is_on(host):
-    """Wait until the host stores the open ticket that both servers name."""
-    host.wait_for(f'volgraph status --check --format json {SPEC} | grep -q \'"ticket_holder": "root@{host.name}"\'')
-    host.wait_for(f"ls {TICKETS} | grep -qvF .")
+    host.wait_for(f"volgraph status --format json {SPEC} | grep -q 'ticket_holder.*root@{host.name}'")
+    host.wait_for(f"ls {TICKETS} | grep -qvF .")  # the name of a spent ticket has a dot
 
 
 @pytest.mark.nightly
@@ -518,10 +517,10 @@ def test_tickets_of_mount_and_keeper_outlast_a_reboot(pair):
     install_pair(pair)
     app.run(f"echo old >{POINT}/f")
     wait_until_ticket_is_on(app)
-    for host in pair.hosts:  # all together, so that no client spends the ticket
-        host.run("kill -STOP $(systemctl show --value --property=MainPID 'volgraph-*')")
-    for host in pair.hosts:
-        host.switch_off()
+    for server in (first, second):
+        server.run(f"systemctl stop {KEEPER}")
+    for host in (app, first, second):  # no client is left to spend the ticket
+        host.shut_down()
 
     second.boot()
     app.boot()
@@ -533,7 +532,6 @@ def test_tickets_of_mount_and_keeper_outlast_a_reboot(pair):
     second.run(f"systemctl stop {KEEPER}")
     app.shut_down()
     wait_until_ticket_is_on(first)
-    first.run(f"systemctl stop {KEEPER}")
     for server in (first, second):
         server.shut_down()
     first.boot()

@@ -400,7 +400,8 @@ def test_unprivileged_user_can_mount_write_and_unmount(user_base: Path) -> None:
     if not os.stat("/dev/fuse").st_mode & stat.S_IWOTH:
         assert (done.returncode, "chmod 666 /dev/fuse" in done.stderr) == (1, True), done.stderr
         pytest.skip("NOT RUN: a mount by an ordinary user, as /dev/fuse is closed to them here")
-    assert (done.returncode, done.stderr.count("\n")) == (0, 2), "the notice of a new mirror, and its hint"
+    assert (done.returncode, done.stderr.count("\n")) == (0, 3), done.stderr  # a new mirror's notice has two lines
+    assert "its ticket is kept in memory" in done.stderr  # this user has no home directory
     script = f"cd {directory} && echo text > f && cat f && id -u"
     done = subprocess.run([*NOBODY, "sh", "-c", script], capture_output=True, text=True, timeout=TIMEOUT_SECONDS)
     assert (done.stdout, done.stderr) == ("text\n65534\n", "")
