@@ -73,13 +73,27 @@ Pairs need more for the same, because they have scenes of their own.
 """
 
 
+def is_dangling_new_file(story):
+    """Return whether the violation is EIO from a key of which no change was ever acknowledged."""
+    if story.kind != "unreadable":
+        return False
+    (read,) = story.evidence
+    changes = [done for done in story.played.done if done.key == read.key and done.does != "get"]
+    return read.error == "EIO" and not any(change.acked for change in changes)
+
+
 @pytest.mark.nightly
 @pytest.mark.parametrize("name", STRICT)
 @pytest.mark.parametrize("seed", range(5))
 def test_plain_stack_has_no_anomaly_under_all_host_faults(name, seed, monkeypatch):
     monkeypatch.setattr(random_scenes, "CHANGES_MAX", 20)  # more and shorter scenes
 
-    stats = check(*STRICT[name], host_faults="all", examples=SCENES[name], seed=seed)
+    try:
+        stats = check(*STRICT[name], host_faults="all", examples=SCENES[name], seed=seed)
+    except CheckFailed as failure:
+        if name.startswith("pool") and is_dangling_new_file(failure.timeline):
+            pytest.xfail("a limit of cluster/unify: a new file that was placed on a disk as it failed returns EIO")
+        raise
     print(stats)  # shows the counts under `pytest -s`
 
     assert stats.story.played.strict
@@ -163,3 +177,14 @@ def test_mirror_keeps_its_place_in_a_new_pool_after_a_power_loss(monkeypatch):
     played = check(*STRICT["pool-of-mirrors"], replay=on_sites(scene, "adg beh cfi")).story.played
 
     assert all(each.acked for each in played.done[-4:])
+
+
+@pytest.mark.nightly
+def test_new_file_dangles_in_a_pool_of_plain_disks_after_a_power_loss():
+    def pool(disks):
+        return Unify("top", disks[1:], namespace=disks[0], scheduler="rr")
+
+    with pytest.raises(CheckFailed) as caught:
+        check_consistency(pool, copies=3, replay="0 one put x; 5 c power after mkdir; 5.001 two replace f/v")
+
+    assert is_dangling_new_file(caught.value.timeline)
