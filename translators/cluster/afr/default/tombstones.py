@@ -72,7 +72,7 @@ async def _removed_copies(afr: ReplicaSet, gfid: Gfid, lookups: Lookups) -> froz
     witnesses = lookups.keys() - holders - {child for child, error in unknown.items() if error.errno in UNAVAILABLE}
     copies = copies_of(replicas.keys, found)
     is_newer = any(all(any(copies[child].record.pending[other]) for other in witnesses) for child in holders)
-    if is_newer and not replicas.quorum.overlaps:
+    if is_newer and not replicas.quorum.rules_out_divergence:
         return NO_REPLICAS  # the witnesses missed its creation or a change, so a heal keeps it
     if not is_newer and holders <= afr.suspects.children and witnesses - unknown.keys() - _untrusted(afr):
         return holders  # a power loss or a rollback has undone the removal, which no journal records

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum, auto
 
-from attrs import frozen
+from attrs import evolve, frozen
 
 from volgraph.graph import State, Translator, Xdata, children_first
 from volgraph.graph.graph import sites_of, written_children
@@ -124,6 +124,7 @@ def mode_of(afr: AfrOptions, obstacle: Obstacle | None, is_stacked: bool) -> Mir
     # Rule M7: nothing above a site can see that its only online replica is stale.
     kind = afr.quorum_type or ("auto" if may_guard or count > 2 else "none")
     quorum = Quorum(count, count) if needs_both else quorum_of(kind, afr.quorum_count, count)
+    quorum = evolve(quorum, was_none=count == 2 and not afr.quorum_type and quorum.overlaps)
     # A pair that needs both has every acknowledged change on each, and the guard would stop it for one suspect copy.
     is_guarded = may_guard and quorum.overlaps and not needs_both
     return MirrorMode(

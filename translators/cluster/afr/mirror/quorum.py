@@ -32,6 +32,8 @@ class Quorum:
     first: int = 0
     survivor: int | None = None
     """Rule P1: the replica of a strict pair that is a quorum by itself, while this client has a permit for it."""
+    was_none: bool = False
+    """Whether the replicas may have been used without a quorum before, as a stored pair was by default."""
 
     @property
     def overlaps(self) -> bool:
@@ -39,9 +41,14 @@ class Quorum:
         return 2 * self.count > self.children
 
     @property
+    def rules_out_divergence(self) -> bool:
+        """Whether the replicas cannot hold separate histories, not even from before this quorum applied."""
+        return self.overlaps and not self.was_none
+
+    @property
     def majority(self) -> int | None:
-        """The number of accusers needed to outvote a replica, or None if a single replica can be a quorum."""
-        return self.count if self.count > 1 else None
+        """The number of accusers needed to outvote a replica, or None if a single replica may have been a quorum."""
+        return self.count if self.count > 1 and not self.was_none else None
 
     def met(self, present: Collection[int]) -> bool:
         if len(present) >= self.count or self.survivor in present:

@@ -3,6 +3,7 @@
 import errno
 
 import pytest
+from attrs import evolve
 
 import volgraph
 from tests.support.waiting import until
@@ -201,8 +202,10 @@ BLAME_PAIRS = {
 def test_flat_pair_under_the_blame_rules_needs_both_replicas(kind):
     mode = (mirror := BLAME_PAIRS[kind]()).mode
 
-    assert (mode.is_strict, mode.quorum, mode.has_tiebreaker, mode.needs_both) == (False, BOTH, False, True)
-    assert mode.is_guarded == (kind != "opted out")
+    assert (mode.is_strict, mode.has_tiebreaker, mode.needs_both) == (False, False, True)
+    assert mode.quorum == evolve(BOTH, was_none=True)
+    assert not mode.quorum.rules_out_divergence
+    assert (mode.is_guarded, mode.strict_reads) == (False, False)
     assert mirror.weaker_rules().message.endswith(", so it needs both replicas")
 
 
@@ -219,7 +222,7 @@ def test_first_replica_of_a_stacked_pair_may_serve_alone():
     top = tree({"favorite_child_policy": "newest"})
     stacked = [top, top.children[0], Afr("m", [pool("abc"), Memory("d")])]
 
-    assert [(each.mode.quorum, each.mode.needs_both) for each in stacked] == [(FIRST, False)] * 3
+    assert [(each.mode.quorum, each.mode.needs_both) for each in stacked] == [(evolve(FIRST, was_none=True), False)] * 3
 
 
 @pytest.mark.parametrize("value", ["on", "off"])

@@ -433,7 +433,7 @@ class HealContext:
         That replica may have changes that no other has, even if its sibling blames it.
         """
         for node in self.afr.afrs_below:
-            if not node.replicas.quorum.overlaps and not node.replicas.all_online:
+            if not node.replicas.quorum.rules_out_divergence and not node.replicas.all_online:
                 raise HealDeferred(f"all replicas of {node.name} must be online first")
 
     def require_all(self) -> None:

@@ -135,7 +135,7 @@ async def was_renamed_out_of_band(healing: HealContext, child: int, gfid: Gfid) 
 async def was_used_alone(healing: HealContext, child: int) -> bool:
     """Return whether this replica has changes that another lacks. That is rare, and justifies a tree search."""
     afr, known = healing.afr, healing.run.renames.used_alone
-    if afr.replicas.quorum.overlaps or not afr.has_only_our_bricks:
+    if afr.replicas.quorum.rules_out_divergence or not afr.has_only_our_bricks:
         return False
     if child not in known:
         known[child] = bool(await index_of(healing.child(child), healing.call, [MISSED]))

@@ -69,7 +69,7 @@ class DivergedDatabase:
 
 def may_diverge(afr: DefaultMirror) -> bool:
     """Return whether the online replicas can have been used separately, and keep the journal that shows it."""
-    return len(afr.replicas.up) > 1 and not afr.replicas.quorum.overlaps and afr.has_only_our_bricks
+    return len(afr.replicas.up) > 1 and not afr.replicas.quorum.rules_out_divergence and afr.has_only_our_bricks
 
 
 async def diverged_databases(afr: DefaultMirror, parent: Gfid, names: Iterable[bytes]) -> list[DivergedDatabase]:

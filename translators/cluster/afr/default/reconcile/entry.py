@@ -514,11 +514,11 @@ def _best_pre_image(entry: DirEntry, child: int, at_name: PreImage) -> Judging[P
     directory, iatt = entry.directory, entry.objects[child]
     if all(each.gfid == iatt.gfid for each in at_name.each) and (yield from Matches(child, iatt, at_name)):
         return at_name
-    if directory.quorum.overlaps and (yield from _was_moved_here(entry, child, at_name)):
+    if directory.quorum.rules_out_divergence and (yield from _was_moved_here(entry, child, at_name)):
         return at_name
     others = directory.members - {child}
     all_missed = all(directory.is_fully_journaled(other) and entry.has_missed(other) for other in others)
-    if iatt.is_file and all_missed and not directory.quorum.overlaps and not (yield from _any_has(others, iatt.gfid)):
+    if iatt.is_file and all_missed and not directory.quorum.rules_out_divergence and not (yield from _any_has(others, iatt.gfid)):
         return at_name
     return (yield from _pre_image_by_gfid(directory, child, iatt.gfid)) or at_name
 
@@ -560,7 +560,7 @@ def _is_unchanged(
     if not (yield from Matches(child, iatt, pre_image)):
         return False
     witnesses = directory.sources - holders or directory.members - holders
-    if witnesses and not directory.quorum.overlaps:  # it may have a change that all of them missed
+    if witnesses and not directory.quorum.rules_out_divergence:  # it may have a change that all of them missed
         copy = yield from Probe(child, iatt.gfid)
         if copy is None or all(any(copy.record.pending[other]) for other in witnesses):
             return False
@@ -744,7 +744,7 @@ def competing_versions(entry: DirEntry) -> Judging[frozenset[int]]:
     Below a unify, the namespace has seen both changes and determines which object has the name.
     """
     directory, found = entry.directory, set[int]()
-    if directory.quorum.overlaps or directory.below_unify:
+    if directory.quorum.rules_out_divergence or directory.below_unify:
         return NO_REPLICAS
     for child, iatt in sorted(entry.objects.items()):
         others = entry.objects.keys() - entry.holders(iatt)
@@ -846,7 +846,7 @@ def is_provisional(entry: DirEntry, selection: Selection) -> Judging[bool]:
         return True
     if not selection.versions and directory.lacking and directory.members <= directory.lacking | entry.objects.keys():
         return True  # the volume removed this directory, but it stays whole if it was renamed meanwhile
-    if directory.quorum.overlaps or conflict(selection.versions.values()):
+    if directory.quorum.rules_out_divergence or conflict(selection.versions.values()):
         return False
     if selection.versions:
         return (yield from _depends_on_other_name(entry, selection.versions))

@@ -43,7 +43,7 @@ def directory_state(afr: DefaultMirror, gfid: Gfid, copies: Mapping[int, Copy], 
     sources = members if blame.split else unblamed - resyncing or unblamed
     unknown_outcomes = witnessed(copies, Kind.ENTRY)
     suspects = members & afr.suspects.children
-    has_suspect_blame = blame.split and afr.replicas.quorum.overlaps and NO_REPLICAS < suspects < members
+    has_suspect_blame = blame.split and afr.replicas.quorum.rules_out_divergence and NO_REPLICAS < suspects < members
     may_guess = not afr.mode.strict_reads and not has_suspect_blame
     return Directory(
         gfid,
