@@ -58,7 +58,8 @@ class Terminal:
 
     def _run(self, line):
         # Outside pytest no handler is installed, and warnings go to stderr.
-        with mock.patch.object(logging.root, "handlers", []):
+        afr_log = logging.getLogger("volgraph.afr")
+        with mock.patch.object(logging.root, "handlers", []), mock.patch.object(afr_log, "handlers", []):
             return command(*shlex.split(line))
 
 

@@ -109,7 +109,7 @@ def test_served_sites_may_have_been_stored_as_a_tree():
 def test_pair_of_served_mirrors_needs_its_first_site():
     sites = [Afr(name, [Memory(f"{name}1"), client(f"{name}2")]) for name in "ab"]
     claim = outlives(Afr("m", [*map(client, "ab")]), *sites, Memory("a2"), Memory("b2"))
-    assert claim == "any one server except a, or any one site except a"
+    assert claim == "any one server except a, or any one site except a, if its bricks are new or converted"
 
 
 def test_offsite_copy_is_not_needed():

@@ -10,6 +10,7 @@ import pytest
 import volgraph
 from tests.support.cases import nightly
 from tests.support.protocol.trees import PORT, client
+from tests.support.rules import blame_mirror
 from volgraph.graph import Graph
 from volgraph.graph.status import Code
 from volgraph.testing import SimNetwork, simulated
@@ -149,9 +150,13 @@ async def test_files_on_a_new_brick_are_merged_under_the_guarded_rules(shape, se
         assert vol.graph.top.mode.obstacle.reason is Reason.FILES
         assert (await vol.heal(verify=True)).clean
 
-    assert not disks.marked
+    assert disks.marked == ({*"ab"} if "ab" in {*shape} else set())  # rule M9: the empty site chooses its own mode
     async with volgraph.open(disks.brick("a")) as vol:
         assert await vol.read_bytes("/old") == b"text"
+
+    await volgraph.convert(mirrors(shape, {name: disks.brick(name) for name in disks.stores}))
+    async with disks.open(without="c") as vol:
+        assert (vol.graph.top.is_strict, await vol.read_bytes("/old")) == (True, b"text")
 
 
 @pytest.mark.parametrize("shape", ["abc", ("ab", "cd")], ids=str)
@@ -281,8 +286,11 @@ async def test_each_mirror_of_a_pool_decides_for_itself():
 
 
 @pytest.mark.parametrize("sites", [("ab", "cd"), ("ab", "cd", "ef")], ids=str)
-async def test_tree_of_served_pairs_is_guarded_at_both_levels(sites):
+async def test_tree_of_stored_served_pairs_is_guarded_at_both_levels(sites):
     disks = Disks(sites)
+    for site in sites:
+        async with volgraph.open(blame_mirror(site, map(disks.brick, site))):
+            pass
     pairs = [Afr(site, map(disks.brick, site)) for site in sites]
     async with AsyncExitStack() as servers:
         for pair in pairs:
@@ -297,6 +305,21 @@ async def test_tree_of_served_pairs_is_guarded_at_both_levels(sites):
     with pytest.raises(OSError, check=lambda error: error.errno == errno.ENOTCONN):
         async with volgraph.open(restarted):
             pass
+
+
+async def test_mirror_of_new_served_pairs_is_guarded_over_strict_sites():
+    disks = Disks(sites := ("ab", "cd"))
+    pairs = [Afr(site, map(disks.brick, site)) for site in sites]
+    async with AsyncExitStack() as servers:
+        for pair in pairs:
+            server = Server("server", [pair], listen_port=PORT, auth={pair.name: "*"})
+            await servers.enter_async_context(Graph(server, simulated(1, pair.name, disks.network)))
+        async with disks.opened(top := Afr("top", map(client, sites))) as vol:
+            pairs[0].children[0].crash()
+            await vol.write_bytes("/f", b"text")
+            assert await vol.read_bytes("/f") == b"text"
+
+    assert (top.mode.is_guarded, disks.marked) == (True, {*"abcd"})
 
 
 async def test_pair_remembers_a_served_mirror_that_is_offline():

@@ -162,19 +162,19 @@ async def test_two_operators_add_one_replica_each():
 # --- removing ---------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(
-    ("members", "offline", "code", "text"),
-    [
-        ("abd", "d", errno.EPERM, "needs 3 members"),
-        ("abcd", "", errno.EBUSY, "online and in use"),
-    ],
-)
-async def test_forget_refuses_and_changes_nothing(members, offline, code, text):
-    async with resizable(members) as mirror:
-        await mirror.stop(*offline)
-        with refused(code, text):
-            await mirror.forget(members, "d")
-        assert members_on(mirror, "a") == members
+async def test_forget_refuses_an_online_replica_and_changes_nothing():
+    async with resizable("abcd") as mirror:
+        with refused(errno.EBUSY, "online and in use"):
+            await mirror.forget("abcd", "d")
+        assert members_on(mirror, "a") == "abcd"
+
+
+async def test_forget_reduces_three_replicas_to_a_pair():
+    async with resizable("abd") as mirror:
+        await mirror.stop("d")
+        await mirror.forget("abd", "d")
+        assert members_on(mirror, "a") == "ab"
+        await assert_healthy(mirror, "ab")
 
 
 async def test_forget_refuses_while_another_client_reaches_the_replica():

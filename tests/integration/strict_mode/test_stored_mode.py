@@ -46,8 +46,9 @@ async def test_incompatible_option_is_refused(key, options):
     assert refused_options(Afr("mirror", bricks(), strict_writes=True, **options)) == {key}
 
 
-async def test_two_replicas_are_refused_and_half_is_no_quorum():
-    assert refused_options(Afr("mirror", bricks("ab"), strict_writes=True)) == {"strict-writes"}
+async def test_first_replica_breaks_no_tie():
+    assert not refused_options(Afr("mirror", bricks("ab"), strict_writes=True))
+    assert refused_options(Afr("mirror", bricks("ab"), strict_writes=True, quorum_type="auto")) == {"quorum-type"}
     quorum = Afr("mirror", bricks("abcd"), strict_writes=True, quorum_type="auto").mode.quorum
     assert (quorum.met({0, 1}), quorum.met({1, 2, 3})) == (False, True)
 
