@@ -51,7 +51,11 @@ with volgraph.open_sync("m.vol") as vol:
 """
 
 
-@pytest.mark.parametrize(("replicas", "options"), [("ab", []), ("abc", recommended_lines())], ids=["blame", "strict"])
+@pytest.mark.parametrize(
+    ("replicas", "options"),
+    [("ab", []), ("ab", recommended_lines()), ("abc", recommended_lines())],
+    ids=["blame", "pair", "strict"],
+)
 def test_open_mirror_imports_nothing_for_features_clients_and_faults(tmp_path, replicas, options):
     bricks = [tmp_path / name for name in replicas]
     for brick in bricks:
@@ -67,15 +71,15 @@ def test_code_on_root_file_system_resolves_only_replication(tmp_path, is_on_root
         import sys, volgraph.imports
         from volgraph.translators import Afr, Memory
         volgraph.imports._is_on_root = lambda path: {is_on_root}
-        with volgraph.open_sync(Afr("m", [Memory("a"), Memory("b")])):
+        with volgraph.open_sync(Afr("m", [Memory("a"), Memory("b")], strict_writes=False)):
             print("volgraph.translators.cluster.afr.default.heal.entry" in sys.modules, "volgraph.trash" in sys.modules)
     """
 
     assert python(program, tmp_path) == f"True {not is_on_root}\n"
 
 
-@pytest.mark.parametrize(("replicas", "package"), [("ab", "default"), ("abc", "strict")])
-def test_mirror_imports_only_its_protocol_until_everything_is_resolved(tmp_path, replicas, package):
+@pytest.mark.parametrize(("strict_writes", "package"), [(False, "default"), (None, "strict")])
+def test_mirror_imports_only_its_protocol_until_everything_is_resolved(tmp_path, strict_writes, package):
     program = f"""if True:
         import sys, volgraph.imports
         from volgraph.translators import Afr, Memory
@@ -83,7 +87,7 @@ def test_mirror_imports_only_its_protocol_until_everything_is_resolved(tmp_path,
             afr = "volgraph.translators.cluster.afr."
             print(*(each for each in ("default", "strict") if afr + each in sys.modules))
         volgraph.imports._is_on_root = lambda path: True
-        with volgraph.open_sync(Afr("m", [*map(Memory, {replicas!r})])) as vol:
+        with volgraph.open_sync(Afr("m", [*map(Memory, "ab")], strict_writes={strict_writes})) as vol:
             vol.write_bytes("/f", b"data")
             print_protocols()
             volgraph.imports.resolve_lazy_imports()

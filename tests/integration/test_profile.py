@@ -13,7 +13,7 @@ import pytest
 
 import volgraph
 from tests.support.cluster.served_tree import empty_tree, put, record_fops
-from tests.support.mirror_kinds import PAIR, on_both_kinds
+from tests.support.mirror_kinds import PAIR, RECOMMENDED, on_both_kinds
 from tests.support.paths import ROOT
 from tests.support.rules import blame_mirror
 from volgraph import testing
@@ -127,7 +127,7 @@ async def test_compound_steps_and_inline_contents_count_as_on_the_server(mirror_
 @virtual_time
 async def test_each_compound_step_is_charged_the_whole_latency():
     async with empty_tree() as tree:
-        vol = await open_mirror(tree, [delayed("a", 1, ["xattrop"]), Memory("b")])
+        vol = await open_mirror(tree, [delayed("a", 1, ["xattrop"]), Memory("b"), Memory("c")], RECOMMENDED)
         with vol.profile() as client, Profile(tree.nodes["a"].graph) as server:
             await vol.chmod("/", 0o700)
     assert server.snapshot()["a"]["inodelk"].seconds < 1 <= client.snapshot()["to-a"]["inodelk"].seconds
@@ -161,7 +161,7 @@ async def test_resolver_is_counted_with_quorum_wait(tmp_path):
     for name in "ab":
         (tmp_path / name).mkdir()
     bricks = [Posix(name, directory=tmp_path / name) for name in "ab"]
-    async with volgraph.open(blame_mirror("mirror", bricks, quorum_wait=5, self_heal_daemon=False)) as vol:
+    async with volgraph.open(Afr("mirror", bricks, quorum_wait=5, self_heal_daemon=False)) as vol:
         await vol.write_bytes("/f", b"")
         await vol.stat("/f")
         with vol.profile() as profile:
@@ -171,7 +171,8 @@ async def test_resolver_is_counted_with_quorum_wait(tmp_path):
 
 async def test_direct_copies_of_a_heal_are_counted(tmp_path):
     def mirror():
-        return Afr("mirror", [Posix(name, directory=tmp_path / name) for name in "ab"], self_heal_daemon=False)
+        bricks = [Posix(name, directory=tmp_path / name) for name in "ab"]
+        return blame_mirror("mirror", bricks, self_heal_daemon=False)
 
     for name in "ab":
         (tmp_path / name).mkdir()

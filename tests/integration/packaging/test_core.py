@@ -100,7 +100,7 @@ def test_server_in_the_sandbox_cannot_load_the_default_protocol(sandbox, tmp_pat
         "volumes:\n"
         "  a: {type: storage/memory}\n"
         "  b: {type: storage/memory}\n"
-        "  pair: {type: cluster/afr, subvolumes: [a, b]}\n"
+        "  pair: {type: cluster/afr, options: {strict-writes: 'off'}, subvolumes: [a, b]}\n"
         "  server:\n"
         "    type: protocol/server\n"
         "    options: {bind-address: 127.0.0.1, listen-port: 0}\n"

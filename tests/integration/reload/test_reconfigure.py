@@ -13,7 +13,13 @@ import pytest
 import volgraph
 from tests.support.cases import nightly
 from tests.support.forked.process import forked_command
-from tests.support.sharing.client_processes import RECOMMENDED_SPEC, SPEC, write_mirror_spec, write_recommended_spec
+from tests.support.sharing.client_processes import (
+    BLAME_SPEC,
+    RECOMMENDED_SPEC,
+    SPEC,
+    write_mirror_spec,
+    write_recommended_spec,
+)
 from tests.support.waiting import until
 from volgraph import reloading
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Acknowledged, Call, Fd, ReadyReply, Translator, Written, fail
@@ -208,8 +214,8 @@ async def test_reload_never_leaves_stale_replica_serving_alone(spec, tmp_path):
 
 
 @pytest.mark.parametrize("is_online", [False, True])
-async def test_last_good_replica_cannot_be_removed(spec, is_online):
-    Path(spec).write_text(both := SPEC.replace("subvolumes", "option self-heal-daemon off\n subvolumes"))
+async def test_last_good_replica_cannot_be_removed_under_the_blame_rules(spec, is_online):
+    Path(spec).write_text(both := BLAME_SPEC.replace("subvolumes", "option self-heal-daemon off\n subvolumes"))
     only_b = both.replace("subvolumes a b", "subvolumes b")
     async with volgraph.open(spec, reloadable=True) as vol:
         await vol.mkdir("/dir")
@@ -221,7 +227,7 @@ async def test_last_good_replica_cannot_be_removed(spec, is_online):
         assert await errno_of(vol.reconfigure(only_b)) == errno.EBUSY
         renamed = only_b.replace("volume b", "volume x").replace("subvolumes b", "subvolumes x")
         assert await errno_of(vol.reconfigure(renamed, anyway=True)) == errno.EBUSY
-        await vol.reconfigure(OPTION)
+        await vol.reconfigure(BLAME_SPEC)
         await vol.heal()
         await vol.reconfigure(only_b)
         assert await vol.read_bytes("/dir/file") == b"new"

@@ -53,8 +53,7 @@ def test_reload_recipe_loses_no_write_of_attached_client(title, spec, tmp_path, 
             follow_recipe(title, tmp_path, writer, capfd)
             with vol.open("/log", "a") as other, pytest.raises(BlockingIOError), other.lock(wait=False):
                 pass
-        # A pair that gains a third replica keeps the blame rules until it is converted.
-        assert findings(capfd, spec) == (["weaker-rules"] if len(RECIPES[title]) == 3 else [])
+        assert findings(capfd, spec) == []
     for disk in RECIPES[title]:
         assert (tmp_path / disk / "photos/log").read_bytes() == writer.data
 

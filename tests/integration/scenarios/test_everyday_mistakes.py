@@ -12,6 +12,7 @@ import pytest
 import volgraph
 from tests.support.commands import Run
 from tests.support.gluster.volfiles import volume
+from tests.support.rules import BLAME_PAIR
 from tests.support.status import printed_commands
 
 
@@ -21,7 +22,8 @@ def _photos(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in "ab":
         Path(name).mkdir()
     bricks = "".join(volume(name, "storage/posix", {"directory": name}) for name in "ab")
-    Path("p.vol").write_text(bricks + volume("mirror", "cluster/afr", {"self-heal-daemon": "off"}, "a", "b"))
+    options = {**BLAME_PAIR, "self-heal-daemon": "off"}
+    Path("p.vol").write_text(bricks + volume("mirror", "cluster/afr", options, "a", "b"))
     with volgraph.open_sync("p.vol") as vol:
         for directory in ("/trip", "/2019"):
             vol.mkdir(directory)

@@ -304,7 +304,7 @@ def test_three_replicas_are_unavailable_with_two_offline(left: int) -> None:
 @pytest.mark.parametrize(
     ("copies", "options", "warned"),
     [
-        (2, "", True),
+        (2, "", False),
         (2, "option quorum-type none", True),
         (2, "option quorum-type auto", False),
         (2, "option quorum-type fixed\n option quorum-count 2", False),

@@ -16,10 +16,10 @@ import pytest
 
 import volgraph
 from tests.support.forked.process import start_python
-from tests.support.rules import blame_mirror
 from tests.support.scenarios.brick_contents import contents
 from tests.support.scenarios.serving import ServerProcess, client, mirror_of
 from tests.support.waiting import HANG_SECONDS, wait_until
+from volgraph.translators import Afr
 
 EVENT = re.compile(r"^\S+ \S+ (?:INFO(?! mirror: )|WARNING) (.*)$", re.MULTILINE)
 """Matches events, but not the states and decisions that are logged between them."""
@@ -33,7 +33,7 @@ class Workload(threading.Thread):
 
     def __init__(self, a: ServerProcess, b: ServerProcess) -> None:
         super().__init__()
-        self._top = blame_mirror("mirror", (client("a", a), client("b", b)), self_heal_daemon=False)
+        self._top = Afr("mirror", (client("a", a), client("b", b)), self_heal_daemon=False)
         self._random = random.Random(7)
         self.changes = 0
         self.stopping = threading.Event()

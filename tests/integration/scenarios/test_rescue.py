@@ -9,7 +9,7 @@ import pytest
 
 import volgraph
 from tests.support.forked.process import forked_command
-from tests.support.gluster.mounts import afr_volume, bricks, prepare_workdir, served
+from tests.support.gluster.mounts import afr_volume, blame_volume, bricks, prepare_workdir, served
 from tests.support.gluster.volfiles import volume
 from tests.support.rules import blame_mirror
 from tests.support.storage.bricks import fails, in_both_modes, running
@@ -136,7 +136,7 @@ async def test_heal_does_not_repeat_refused_change(tmp_path, monkeypatch, new):
 def test_status_names_directory_on_local_and_served_brick(tmp_path):
     spec = tmp_path / "client.vol"
     with served(tmp_path, "b") as client:
-        spec.write_text(bricks("a").format(workdir=tmp_path) + client + afr_volume("mirror", "ab"))
+        spec.write_text(bricks("a").format(workdir=tmp_path) + client + blame_volume("mirror", "ab"))
         with volgraph.open_sync(spec) as vol:
             vol.mkdir("/d")
             for name in "ab":

@@ -84,6 +84,9 @@ async def test_servers_replicate_and_heal_without_client_involvement(tmp_path: P
         await wait_for_mirror(first)
         async with volgraph.open(client("pool", first, "mirror")) as volume:
             await volume.write_bytes("/f", b"before")
+            with anyio.fail_after(HANG_SECONDS):
+                while (await volume.health()).verdict != "healthy":  # noqa: ASYNC110 (until it has its first ticket)
+                    await anyio.sleep(0.05)
             second.kill()
             await volume.write_bytes("/f", b"while the other server is away")
             await volume.write_bytes("/new", b"new")

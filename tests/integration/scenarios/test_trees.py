@@ -73,6 +73,7 @@ class Site:
         """Start a tree with one directory in it, then give the leaf `one` an empty disk."""
         (self.directory / "top.vol").write_text(remote("east", self.inner(), "east"))
         assert self.run("mkdir", "--wait", "60", "top.vol:/folder")[0] == 0
+        self.status_with("healthy")  # the pair has its first ticket
         self.servers["one"].stop()
         shutil.rmtree(self.directory / "one")
         (self.directory / "one").mkdir()
@@ -127,8 +128,7 @@ def test_hinted_accept_fills_new_leaf_while_inner_server_runs(site: Site) -> Non
     hint = f"run on {socket.gethostname()}: volgraph accept "
     wait_until(lambda: hint in (site.directory / "east.log").read_text(), "the hint in the server's log")
     log = (site.directory / "east.log").read_text()
-    assert "2 replicas allows split-brain" in log
-    assert "quorum-count" not in log
+    assert "split-brain" not in log
 
     status, output = site.run(*shlex.split(accept)[1:], cwd=site.directory / "two")
     assert status == 0, output

@@ -389,7 +389,8 @@ def test_pool_recovers_lost_files_from_its_mirror(then: tuple[str, ...], tmp_pat
     assert main([then[0], str(spec), *then[1:]]) == 0
     assert {path.name: path.read_bytes() for path in tmp_path.glob("a[12]/d/*")} == files
     with volgraph.open_sync(spec) as volume:
-        assert volume.health().sentence == "healthy"
+        health = volume.health()
+    assert (health.verdict, [each.code for each in health.findings]) == ("healthy", ["weaker-rules"])
 
 
 def test_backlog_replay_does_not_restore_cleared_setuid_bit(root: Path) -> None:
@@ -414,7 +415,7 @@ def test_accept_and_resolve_work_while_namespace_is_lost(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     bricks = [f"volume {name}\n type storage/posix\n option directory {name}\nend-volume\n" for name in "abn"]
-    mirror = "volume m\n type cluster/afr\n subvolumes a b\nend-volume\n"
+    mirror = "volume m\n type cluster/afr\n option strict-writes off\n option quorum-type none\n subvolumes a b\nend-volume\n"
     pool = "volume p\n type cluster/unify\n option namespace n\n subvolumes m\nend-volume\n"
     Path("p.vol").write_text("".join((*bricks, mirror, pool)))
     for name in "abn":

@@ -13,6 +13,7 @@ import pytest
 import volgraph
 from tests.support.commands import Run
 from tests.support.gluster.volfiles import volume
+from tests.support.rules import BLAME_PAIR
 from tests.support.scenarios.file_clock import advance_file_clock
 from tests.support.sharing.client_processes import client_process
 from volgraph.command import main
@@ -20,11 +21,11 @@ from volgraph.command import main
 DISKS = ("red", "blue", "black", "white", "names")
 
 
-def write_spec(cases: str = "*.jpg:twice", single: str = "black", more: str = "") -> None:
+def write_spec(cases: str = "*.jpg:twice", single: str = "black", more: str = "", rules: dict | None = None) -> None:
     bricks = "".join(volume(name, "storage/posix", {"directory": name}) for name in DISKS if more or name != "white")
     options = {"namespace": "names", "scheduler": "switch", "switch.case": cases}
     top = volume("home", "cluster/unify", options, "twice", single)
-    Path("home.vol").write_text(bricks + volume("twice", "cluster/afr", {}, "red", "blue") + more + top)
+    Path("home.vol").write_text(bricks + volume("twice", "cluster/afr", rules or {}, "red", "blue") + more + top)
 
 
 @pytest.fixture(autouse=True)
@@ -46,6 +47,7 @@ def disks_with(name: str) -> set[str]:
 
 
 def leave_only_stale_replica_online() -> None:
+    write_spec(rules=BLAME_PAIR)
     put(edited_jpg=b"old", removed_jpg=b"removed")
     os.rename("red", "red.offline")
     put(edited_jpg=b"edited", new_jpg=b"new")
@@ -56,6 +58,7 @@ def leave_only_stale_replica_online() -> None:
 
 @pytest.mark.parametrize("seen_by_mirror", [False, True])
 def test_pool_reads_file_replaced_on_both_mirror_bricks(seen_by_mirror: bool) -> None:
+    write_spec(rules=BLAME_PAIR)
     put(one_jpg=b"old")
     advance_file_clock()
     for disk in ("red", "blue"):
@@ -69,6 +72,7 @@ def test_pool_reads_file_replaced_on_both_mirror_bricks(seen_by_mirror: bool) ->
 
 @pytest.mark.parametrize("new", ["best.jpg", "trip/day/best.jpg"])
 def test_file_renamed_on_one_brick_is_adopted_separately(new: str) -> None:
+    write_spec(rules=BLAME_PAIR)
     with volgraph.open_sync("home.vol") as vol:
         vol.makedirs("/trip/day")
         vol.write_bytes("/trip/one.jpg", b"precious")
@@ -99,7 +103,7 @@ def test_adopt_reports_conflict_between_mirror_bricks(run: Run) -> None:
 )
 def test_destructive_commands_refuse_possibly_stale_mirror(run: Run, command: str) -> None:
     leave_only_stale_replica_online()
-    write_spec("*.jpg:black")
+    write_spec("*.jpg:black", rules=BLAME_PAIR)
 
     status, output = run(*command.split())
     assert status == 1
@@ -124,7 +128,7 @@ def test_heal_suggests_no_discard_while_a_replica_is_offline(run: Run) -> None:
 def test_heal_skips_pool_check_with_possibly_stale_namespace(run: Run) -> None:
     bricks = "".join(volume(name, "storage/posix", {"directory": name}) for name in ("red", "blue", "black"))
     top = volume("home", "cluster/unify", {"namespace": "names"}, "black")
-    Path("home.vol").write_text(bricks + volume("names", "cluster/afr", {}, "red", "blue") + top)
+    Path("home.vol").write_text(bricks + volume("names", "cluster/afr", BLAME_PAIR, "red", "blue") + top)
     put(moved_txt=b"moved")
     put(edited_jpg=b"old", removed_jpg=b"removed")
     os.rename("red", "red.offline")
@@ -147,13 +151,28 @@ def test_heal_skips_pool_check_with_possibly_stale_namespace(run: Run) -> None:
 
 
 def test_mirror_is_drained_once_its_dead_disk_is_forgotten(run: Run) -> None:
+    write_spec(rules=BLAME_PAIR)
     put(a_jpg=b"a")
     shutil.rmtree("blue")
-    write_spec("*.jpg:black")
+    write_spec("*.jpg:black", rules=BLAME_PAIR)
     assert "forget home.vol blue" in run("drain", "home.vol", "twice")[1]
     assert run("forget", "home.vol", "blue")[0] == 0
     assert run("drain", "home.vol", "twice")[0] == 0
     assert Path("black/a.jpg").read_bytes() == b"a"
+
+
+def test_strict_pair_is_drained_from_its_survivor_but_not_from_its_stale_replica(run: Run) -> None:
+    put(a_jpg=b"old")
+    os.rename("red", "red.offline")
+    put(a_jpg=b"new")
+    write_spec("*.jpg:black")
+    os.system("mv blue blue.offline; mv red.offline red")
+    assert run("drain", "home.vol", "twice")[0] == 1
+    assert disks_with("a.jpg") == {"red"}
+
+    os.system("mv red red.offline; mv blue.offline blue")
+    assert run("drain", "home.vol", "twice")[0] == 0
+    assert Path("black/a.jpg").read_bytes() == b"new"
 
 
 @pytest.mark.parametrize("command", ["drain home.vol twice", "balance --fewer-copies home.vol"])
@@ -241,6 +260,8 @@ def test_single_pool_disk_can_become_a_mirror(run: Run, copies: tuple[str, str])
     put(b_txt=b"b")
     assert run("accept", "home.vol", "white")[0] == 0
     assert run("forget", "home.vol", "black")[0] == 1
+    assert "volgraph convert home.vol" in run("status", "home.vol")[1]
+    assert run("convert", "home.vol")[0] == 0
 
     assert run("status", "--check", "home.vol")[0] == 0
     os.rename("black", "black.offline")
@@ -271,6 +292,7 @@ def test_heal_through_owner_reports_offline_disk(run: Run, words: tuple[str, ...
 
 
 def test_forgotten_blank_replica_does_not_block_discard(run: Run) -> None:
+    write_spec(rules=BLAME_PAIR)
     put(a_jpg=b"a")
     shutil.rmtree("blue")
     os.mkdir("blue")
@@ -316,7 +338,7 @@ def test_rename_into_pattern_during_outage_suggests_balance(run: Run) -> None:
 
 def test_hinted_accept_repairs_mirror_initialized_without_its_disk(run: Run) -> None:
     put(a_txt=b"a")
-    write_spec(single="second", more=volume("second", "cluster/afr", {}, "black", "white"))
+    write_spec(single="second", more=volume("second", "cluster/afr", BLAME_PAIR, "black", "white"))
     os.system("mv black black.offline; mkdir black")
     run("heal", "--info", "home.vol")
     os.system("rm -r black; mv black.offline black")
@@ -332,7 +354,8 @@ def test_hinted_accept_repairs_mirror_initialized_without_its_disk(run: Run) -> 
 )
 def test_mirrored_namespace_follows_resolution_of_conflict(run: Run, rule: str, winner: str) -> None:
     spec = "".join(volume(name, "storage/posix", {"directory": name}) for name in DISKS[:4])
-    spec += volume("data", "cluster/afr", {}, "red", "blue") + volume("tree", "cluster/afr", {}, "black", "white")
+    spec += volume("data", "cluster/afr", BLAME_PAIR, "red", "blue")
+    spec += volume("tree", "cluster/afr", BLAME_PAIR, "black", "white")
     Path("home.vol").write_text(spec + volume("home", "cluster/unify", {"namespace": "tree"}, "data"))
     put(file=b"start")
     versions = {"first and larger": ("blue", "white"), "second": ("red", "black")}

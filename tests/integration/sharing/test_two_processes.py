@@ -21,7 +21,7 @@ import volgraph
 from tests.support.commands import command
 from tests.support.forked.process import forked_command, start_python
 from tests.support.sharing.client_processes import AS_OTHER_USER, SPEC, ClientProcess, client_process, write_mirror_spec
-from tests.support.sharing.specs import on_recommended
+from tests.support.sharing.specs import on_blame_pair, on_recommended
 from tests.support.sharing.specs import spec as spec
 from tests.support.status import findings
 from tests.support.status import status as status_of_spec
@@ -244,6 +244,7 @@ def test_accept_resyncs_new_disk_through_running_owner(spec: str, owner: ClientP
     assert command("status", spec).stdout.startswith("healthy")
 
 
+@on_blame_pair
 def test_attached_client_cannot_remove_conflicting_versions(spec: str, owner: ClientProcess, tmp_path: Path) -> None:
     (tmp_path / "a/x").write_text("edited on a")
     (tmp_path / "b/x").write_text("by hand")

@@ -25,6 +25,7 @@ volume mirror
 end-volume
 """
 
+BLAME_SPEC = mirror_volfile(*"ab")
 RECOMMENDED_SPEC = mirror_volfile(*"abc", options=recommended_lines())
 
 OWNER = """
@@ -45,6 +46,13 @@ def write_mirror_spec(directory: Path) -> str:
         (directory / name).mkdir(parents=True)
     (directory / "mirror.vol").write_text(SPEC)
     return str(directory / "mirror.vol")
+
+
+def write_blame_spec(directory: Path) -> str:
+    """Like `write_mirror_spec`, under the blame rules."""
+    spec = write_mirror_spec(directory)
+    Path(spec).write_text(BLAME_SPEC)
+    return spec
 
 
 def write_recommended_spec(directory: Path) -> str:

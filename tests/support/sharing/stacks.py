@@ -26,7 +26,7 @@ class Upper(Translator):
 
 
 def mirror(directory, **options):
-    return Afr(
+    return blame_mirror(
         "mirror", [Posix(name, directory=Path(directory, name), **options) for name in "ab"], post_op_delay=1 / 3
     )
 

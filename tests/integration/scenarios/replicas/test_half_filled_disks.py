@@ -27,6 +27,8 @@ volume b
 end-volume
 volume mirror
   type cluster/afr
+  option strict-writes off
+  option quorum-type none
   option self-heal-daemon off
   subvolumes a b
 end-volume

@@ -213,8 +213,15 @@ def test_superseded_disk_resurrects_deleted_files_and_trees_alike(
 
 
 @pytest.mark.parametrize("other", ["server", "disk"])
-def test_accept_refuses_to_displace_replica_of_another_machine(tmp_path: Path, run: Run, other: str) -> None:
+def test_accept_refuses_to_displace_replica_of_another_machine(
+    tmp_path: Path, run: Run, other: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """If the other replica is local, no second machine is involved, so the new name is accepted."""
+
+    def run_on(machine: str, *words: str) -> tuple[int, str]:
+        monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state" / (machine if other == "server" else "")))
+        return run(*words)
+
     brick = "volume {0}\n  type storage/posix\n  option directory {0}\nend-volume\n"
     for name in ("laptop", "desk", "a", "served"):
         (tmp_path / name).mkdir()
@@ -224,12 +231,12 @@ def test_accept_refuses_to_displace_replica_of_another_machine(tmp_path: Path, r
         for name in ("laptop", "desk"):
             top = f"volume mirror\n  type cluster/afr\n  subvolumes {name} a\nend-volume\n"
             (tmp_path / f"{name}.vol").write_text(brick.format(name) + a + top)
-        assert run("mkdir", f"{laptop}:/d")[0] == 0
-        status, output = run("accept", desk, "desk")
+        assert run_on("laptop", "mkdir", f"{laptop}:/d")[0] == 0
+        status, output = run_on("desk", "accept", desk, "desk")
         assert status == (other == "server")
         if status:
             assert "called laptop" in output
             assert re.search(r"volgraph accept --anyway \S+ desk\b", output)
-            assert run("status", "--check", laptop)[0] == 0
-            assert run("accept", "--anyway", desk, "desk")[0] == 0
+            assert run_on("laptop", "status", "--check", laptop)[0] == 0
+            assert run_on("desk", "accept", "--anyway", desk, "desk")[0] == 0
     assert (tmp_path / "desk/d").is_dir()
