@@ -31,8 +31,13 @@ async def set_offline(mirror, replica):
 
 
 async def all_online(mirror):
+    """Wait until all replicas serve. A new pair is `settled` only once it has a ticket."""
+
+    def is_ready():
+        return len(mirror.replicas.up) == len(mirror.children) and mirror.tiebreaker.settled
+
     with anyio.fail_after(HANG_SECONDS):
-        while len(mirror.replicas.up) < len(mirror.children) and not mirror.tasks.closing:  # noqa: ASYNC110
+        while not is_ready() and not mirror.tasks.closing:  # noqa: ASYNC110
             await anyio.sleep(0.001)
 
 
@@ -44,19 +49,21 @@ class Outages(Translator):
     """
 
     period: int = 1 << 60
+    first: int = 0
     _left: int = attrs.field(default=0, init=False)
     _running: int = attrs.field(default=0, init=False)
-    _replica: int = attrs.field(default=-1, init=False)
+    _outages: int = attrs.field(default=0, init=False)
     _switched: anyio.Event | None = attrs.field(default=None, init=False)
 
     async def relay(self, fop, *args, **kwargs):
         self._left, self._running = self._left - 1, self._running + 1
         try:
             if self._left < 0 and self._running == 1:
-                self._left, self._replica = self.period, (self._replica + 1) % len(self.child.children)
+                replica = (self.first + self._outages) % len(self.child.children)
+                self._left, self._outages = self.period, self._outages + 1
                 self._switched = anyio.Event()
                 with anyio.CancelScope(shield=True):
-                    await set_offline(self.child, self._replica)
+                    await set_offline(self.child, replica)
                 self._switched.set()
             elif not self._switched.is_set():
                 await self._switched.wait()

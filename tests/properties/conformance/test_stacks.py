@@ -68,6 +68,10 @@ def pool(name):
 
 CLUSTERS: dict[str, Callable[[], Translator]] = {
     "two-replicas": lambda: Afr("mirror", [Memory("a"), Memory("b")]),
+    "two-replicas-under-the-blame-rules": lambda: pair("mirror"),
+    "two-replicas-that-need-each-other": lambda: Afr(
+        "mirror", [Memory("a"), Memory("b")], favorite_child_policy="newest"
+    ),
     "three-replicas": lambda: blame_mirror("mirror", [Memory("a"), Memory("b"), Memory("c")]),
     "shards-over-three-replicas": lambda: Shard("s", [CLUSTERS["three-replicas"]()], shard_block_size=1024),
     "two-replicas-and-an-arbiter": lambda: blame_mirror(
@@ -136,6 +140,7 @@ WITH_FEATURES: dict[str, Callable[[str], Translator]] = {
     "memory": lambda _: Memory("brick"),
     "posix": lambda directory: posix("brick", directory),
     "recommended": lambda directory: Afr.recommended("mirror", [posix(name, directory) for name in "abc"]),
+    "pair": lambda directory: Afr("mirror", [posix(name, directory) for name in "ab"]),
     "afr": lambda directory: blame_mirror("mirror", [posix("a", directory), posix("b", directory)]),
     "unify": lambda directory: Unify("all", [posix("a", directory), Memory("b")], namespace=posix("names", directory)),
     "served": lambda _: served(Memory("brick")),
@@ -151,6 +156,8 @@ ONE_ORDER = [attrs.evolve(each, orders=1) for each in contracts(brick=False) if 
         *product(["recommended", "afr", "served"], [""]),
         *product(["memory", "posix"], ["all"]),  # with features, the bricks run the whole suite
         nightly("unify", ""),
+        nightly("pair", ""),
+        nightly("pair", "all"),
         *(nightly(stack, "all") for stack in ("afr", "unify", "served")),
         soak("served-afr", ""),
         soak("served-afr", "all"),
@@ -192,7 +199,7 @@ class CaseSwapper(Translator):
 @pytest.mark.parametrize("contract", fast_paths.contracts, ids=lambda contract: contract.title)
 def test_contracts_detect_wrongly_declared_features(contract):
     def stack(child):
-        return CaseSwapper("swaps", [blame_mirror("mirror", [child])])
+        return CaseSwapper("swaps", [Afr("mirror", [child])])
 
     check_conformance(stack, only=[contract], disable="all")
     with pytest.raises(CheckFailed, match=contract.title):

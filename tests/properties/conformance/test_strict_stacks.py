@@ -9,12 +9,13 @@ import anyio
 import pytest
 
 from tests.support.cases import nightly, soak, soak_except
+from tests.support.cluster.bench import FaultyLink
 from tests.support.stack_matrix import KINDS, Model, assert_heals
-from tests.support.strict_stacks import StrictStack, all_online, strict_volume
+from tests.support.strict_stacks import Outages, StrictStack, all_online, strict_volume
 from tests.support.waiting import until
 from volgraph.testing import check_conformance
 from volgraph.testing.conformance import contracts
-from volgraph.translators import Memory, Posix
+from volgraph.translators import Afr, Memory, Posix
 
 VOLUMES = soak_except(
     product(["memory", "xattr", "sidecar", "served"], ["healthy", "degraded", "rolling"], ["asyncio", "trio"]),
@@ -29,15 +30,16 @@ NOT_WHILE_ROLLING = {
 }
 
 
+def new_brick(kind, name, directory):
+    if kind in ("memory", "served"):
+        return Memory(name)
+    return Posix(name, directory=tempfile.mkdtemp(dir=directory), metadata=kind)
+
+
 @pytest.mark.parametrize(("bricks", "state", "backend"), VOLUMES)
 def test_strict_mirror_passes_conformance_suite(bricks, state, backend, tmp_path):
-    def brick(name):
-        if bricks in ("memory", "served"):
-            return Memory(name)
-        return Posix(name, directory=tempfile.mkdtemp(dir=tmp_path), metadata=bricks)
-
     def volume():
-        return strict_volume([*map(brick, "abc")], state, bricks == "served")
+        return strict_volume([new_brick(bricks, name, tmp_path) for name in "abc"], state, bricks == "served")
 
     without = NOT_WHILE_ROLLING if state == "rolling" else {}
     if bricks == "served" and state != "healthy":
@@ -46,6 +48,24 @@ def test_strict_mirror_passes_conformance_suite(bricks, state, backend, tmp_path
             "fcntl_lock_without_owner_is_einval": "`FaultyLink` names a client, from which the owner is derived",
         }
     check_conformance(brick=volume, backend=backend, only=contracts(brick=False), examples=2, without=without)
+
+
+@pytest.mark.parametrize(
+    ("bricks", "offline", "backend"),
+    soak_except(
+        product(["memory", "xattr", "sidecar"], [0, 1], ["asyncio", "trio"]),
+        ci=[("memory", 0, "asyncio")],
+        nightly=[("xattr", 1, "trio")],
+    ),
+)
+def test_plain_pair_passes_conformance_suite_with_one_replica(bricks, offline, backend, tmp_path):
+    """`test_stacks` runs the suite with both."""
+
+    def volume():
+        links = [FaultyLink(f"to-{name}", [new_brick(bricks, name, tmp_path)]) for name in "ab"]
+        return Outages("outages", [Afr("mirror", links)], first=offline)
+
+    check_conformance(brick=volume, backend=backend, only=contracts(brick=False), examples=2)
 
 
 DEEPER = ["afr/server", "trash/shard", "shard/cipher", "shard/distribute", "afr/unify", "unify/server", "shard/server"]
