@@ -24,8 +24,11 @@ STATUS = ("volgraph", "status", SPEC)
 
 
 @asynccontextmanager
-async def stored_mirror(count=3, **options):
-    """Yield a bench whose bricks were stored under the blame rules, with the file `f` that holds `1`."""
+async def stored_mirror(count=3, stale=None, **options):
+    """Yield a bench whose bricks were stored under the blame rules, with the file `f` that holds `1`.
+
+    With `stale`, it holds `12` on all replicas but that one.
+    """
     stores = [Memory("new").store for _ in range(count)]
 
     @asynccontextmanager
@@ -39,6 +42,8 @@ async def stored_mirror(count=3, **options):
 
     async with opened(blame_mirror) as bench:
         await bench.write("f", b"1")
+        if stale is not None:
+            await miss_a_write(bench, stale)
     async with opened(Afr) as bench:
         yield bench
 
@@ -196,18 +201,17 @@ async def test_replica_that_lost_power_does_not_count():
         assert await bench.read("f") == b"123"
 
 
-async def test_pair_stays_guarded_and_stops_needing_both_when_it_becomes_a_site():
-    async with stored_mirror(2, post_op_delay=FOREVER) as bench:
+async def test_eager_lock_ends_when_a_pair_becomes_guarded():
+    async with stored_mirror(2, stale=0, post_op_delay=FOREVER) as bench:
         fd = await bench.open("f", os.O_RDWR)
-        await bench.top.writev(bench.call, fd, b"2", 1)
-        assert (bench.top.mode.is_guarded, bench.top.mode.needs_both) == (True, True)
+        await bench.top.writev(bench.call, fd, b"3", 2)
+        assert not bench.top.mode.is_guarded
+        assert contents(bench, fd)[0] != b"123"
         bench.top.is_inner = True
         bench.top.update_mode()
-        await bench.top.writev(bench.call, fd, b"3", 2)
+        await bench.top.writev(bench.call, fd, b"4", 3)
 
-        assert (bench.top.mode.is_guarded, bench.top.mode.needs_both) == (True, False)
-        assert [bench.top.replicas.quorum.met({child}) for child in (0, 1)] == [True, False]
-        assert contents(bench, fd) == [b"123", b"123"]
+        assert contents(bench, fd) == [b"1234", b"1234"]
 
 
 # --- syncs of a directory ---------------------------------------------------------------------------------------------
