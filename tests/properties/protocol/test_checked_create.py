@@ -51,16 +51,20 @@ async def outcome(work):
 
 
 @both_backends
-def test_checked_create_sends_one_message_per_replica(backend, monkeypatch):
+def test_checked_create_sends_no_lookup(backend, monkeypatch):
     async def main():
         async with served(testing.SimNetwork(1), "client") as [vol]:
             await with_files(vol, 2)
             sent = record_messages(monkeypatch)
             await vol.write_bytes("/d/e/new", b"new")
-            assert sent == ["mknod", "mknod"]
+            assert sent == ["entrylk", "entrylk", "xattrop", "xattrop", "mknod", "mknod"]
             sent.clear()
             await by_open("xb", vol, "/d/e/other")
-            assert sent == ["create", "create", "writev", "writev", "release", "release"]
+            assert (
+                sent[::2]
+                == sent[1::2]
+                == ["create", "finodelk", "fxattrop", "writev", "fxattrop", "finodelk", "release"]
+            )
 
     testing.run(main, 1, backend)
 

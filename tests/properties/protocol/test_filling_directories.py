@@ -124,7 +124,7 @@ def open_fds(monkeypatch):
 
 
 @both_protocols
-async def test_small_file_costs_four_messages_and_a_share_of_one_release(strict, sent, open_fds):
+async def test_small_file_costs_a_fixed_number_of_messages_and_a_share_of_one_release(strict, sent, open_fds):
     async with two_mounts(strict) as (one, two, _):
         assert features_of(one.afr).presumed_absence
         assert features_of(one.afr).lazy_close
@@ -134,7 +134,8 @@ async def test_small_file_costs_four_messages_and_a_share_of_one_release(strict,
         for number in range(16):
             await one.store(b"more%d" % number)
         await anyio.sleep(0.15)
-        assert sent == {"create": 16, "writev": 16, CHAIN: 32, RELEASES: 1}
+        transaction = {CHAIN: 32} if strict else {"finodelk": 32, "fxattrop": 32}
+        assert sent == {"create": 16, "writev": 16, RELEASES: 1, **transaction}
         assert open_fds() == 0
         assert await two.read(b"more15") == b"more15"
 
@@ -317,9 +318,9 @@ async def test_final_stat_needs_the_lock_on_a_majority():
 # --- lazy close -------------------------------------------------------------------------------------------------------
 
 
-@both_protocols
-async def test_flush_sends_the_unlock_without_waiting(strict, sent):
-    async with two_mounts(strict) as (one, _, _):
+@simulation
+async def test_strict_flush_sends_the_unlock_without_waiting(sent):
+    async with two_mounts(True) as (one, _, _):
         fd = await one.written(b"f")
         sent.clear()
         began = anyio.current_time()
