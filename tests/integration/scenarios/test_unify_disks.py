@@ -415,7 +415,8 @@ def test_accept_and_resolve_work_while_namespace_is_lost(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     bricks = [f"volume {name}\n type storage/posix\n option directory {name}\nend-volume\n" for name in "abn"]
-    mirror = "volume m\n type cluster/afr\n option strict-writes off\n option quorum-type none\n subvolumes a b\nend-volume\n"
+    rules = "option strict-writes off\n option quorum-type none"
+    mirror = f"volume m\n type cluster/afr\n {rules}\n subvolumes a b\nend-volume\n"
     pool = "volume p\n type cluster/unify\n option namespace n\n subvolumes m\nend-volume\n"
     Path("p.vol").write_text("".join((*bricks, mirror, pool)))
     for name in "abn":
