@@ -130,6 +130,7 @@ class Disk:
         pwrite = staticmethod(os.pwrite)
         fsync = staticmethod(os.fsync)
         fdatasync = staticmethod(os.fdatasync)
+        posix_fadvise = staticmethod(os.posix_fadvise)
         ftruncate = staticmethod(os.ftruncate)
         truncate = staticmethod(os.truncate)
         copy_file_range: ClassVar[staticmethod[..., int]] = staticmethod(

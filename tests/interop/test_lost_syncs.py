@@ -159,6 +159,22 @@ def test_heal_puts_the_data_on_a_disk_whose_fsync_failed(stack, tmp_path, kind, 
     assert is_on_disk
 
 
+@pytest.mark.parametrize("kind", ["ext4", soak("xfs")])
+def test_heal_rewrites_the_only_copy_from_the_page_cache(stack, tmp_path, kind):
+    host, data = Host(stack, tmp_path / "a", kind), random.Random(1).randbytes(9 << 20)
+    with volgraph.open_sync(Afr("mirror", [host.client()], self_heal_daemon=False)) as vol:
+        with vol.open("/f", "w+b") as file:
+            file.pwrite(b"x", 0)
+            file.fsync()
+            with host.refusing_new_blocks():
+                file.pwrite(data, 0)
+                with pytest.raises(OSError, check=lambda error: error.errno in (errno.EIO, errno.ENOSPC)):
+                    file.fsync()
+        wait_until(lambda: vol.heal().clean and vol.health().verdict == "healthy", "the heal")
+    is_on_disk = host.read_from_disk("f") == data
+    assert is_on_disk
+
+
 @pytest.mark.parametrize(
     ("kind", "strict", "victims"),
     [

@@ -5,6 +5,7 @@ marker cannot be stored, the brick is suspect from its next start. The syncs may
 """
 
 import errno
+import mmap
 import os
 import stat
 import time
@@ -12,7 +13,7 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 
 from volgraph.graph import Gfid
-from volgraph.graph.logs import best_effort, get_logger, log_ignored
+from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators.storage.failed_syncs import FailedSyncs
 from volgraph.translators.storage.watches import WatchTable
@@ -29,6 +30,8 @@ COARSE_NS = 2 * 10**9
 """The maximum amount by which a ctime may lag the clock."""
 NOT_ATTEMPTED = (errno.EBADF, errno.EINVAL)
 """The errors of a sync that has not tried to write."""
+FOLIO_BYTES_MAX = 512 * mmap.PAGESIZE
+"""The page cache evicts only whole folios, which are aligned to their size."""
 
 
 class DiskFailedSyncs(FailedSyncs):
@@ -40,11 +43,18 @@ class DiskFailedSyncs(FailedSyncs):
         self._watches = watches
         self._error_is_pending = False
         """Whether the next syncfs will report the error of an fsync again."""
+        self._renewed: dict[Gfid, set[int]] = {}
+        """The offsets at which `renew_cache` has run since each file's last failure."""
         with suppress(FileNotFoundError):
             self.files.update(self._gfids_in(DIRECTORY))
 
+    def add(self, gfid: Gfid) -> None:
+        self._renewed.pop(gfid, None)
+        super().add(gfid)
+
     def discard(self, gfid: Gfid) -> None:
         if gfid in self.files:
+            self._renewed.pop(gfid, None)
             with best_effort(log):  # a marker that stays costs another rewrite
                 self._disk.unlink(_marker(gfid), dir_fd=self._fd)
             super().discard(gfid)
@@ -98,6 +108,25 @@ class DiskFailedSyncs(FailedSyncs):
         """Collect a pending error now. Reported later, it would cover the rewritten file again."""
         if self._error_is_pending:
             self.settle()
+
+    def renew_cache(self, descriptor: int, gfid: Gfid, start: int, end: int) -> None:
+        """Replace the cached pages around a range that is about to be rewritten, and keep their contents.
+
+        ext4 may take a page whose writeback has failed for one with a written extent. Whatever is written to that page
+        later is synced without an error, and reads as zeros from the disk.
+        """
+        disk, renewed = self._disk, self._renewed.setdefault(gfid, set())
+        for offset in range(start - start % FOLIO_BYTES_MAX, end, FOLIO_BYTES_MAX):
+            if offset not in renewed:
+                self.fsync(descriptor, gfid, datasync=True)  # a dirty page is not evicted
+                cached = memoryview(disk.pread(descriptor, FOLIO_BYTES_MAX, offset))
+                disk.posix_fadvise(descriptor, offset, FOLIO_BYTES_MAX, os.POSIX_FADV_DONTNEED)
+                done = 0
+                with ignoring(log, errno.EIO):  # a write may repair a bad sector
+                    done = len(cached) if disk.pread(descriptor, FOLIO_BYTES_MAX, offset) == cached else 0
+                while done < len(cached):
+                    done += disk.pwrite(descriptor, cached[done:], offset + done)
+                renewed.add(offset)
 
     def _may_have_data(self, descriptor: int) -> bool:
         with best_effort(log):
