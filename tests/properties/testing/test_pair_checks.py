@@ -53,7 +53,7 @@ def test_pair_takes_the_change_and_refuses_the_stale_read(name, error):
 @pytest.mark.nightly
 @pytest.mark.parametrize("mutant", PAIRS, ids=lambda mutant: mutant.id)
 def test_default_search_finds_planted_bug(mutant):
-    with mutant.plant(), pytest.raises(CheckFailed, match="was acknowledged") as caught:
+    with mutant.plant(), pytest.raises(CheckFailed, match="violation: ") as caught:
         check_consistency(plain)
 
     assert check_consistency(plain, replay=caught.value.replay)
