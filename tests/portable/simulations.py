@@ -37,7 +37,7 @@ def scenes(examples, build):
 
 def failure():
     try:
-        testing.check_consistency(partial(RULES["blame"], "mirror"), copies=2, replay=STALE_READ)
+        testing.check_consistency(partial(RULES["blame"], "mirror", quorum_type="none"), copies=2, replay=STALE_READ)
     except testing.CheckFailed as error:
         return str(error)
 

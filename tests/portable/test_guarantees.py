@@ -10,6 +10,7 @@ from volgraph.translators import Memory, Server
 from volgraph.translators.storage.memory import MemoryStore
 
 SCRIPT = "-m", portable_guarantees.__name__
+BLAME_MIRROR = MIRROR.replace("subvolumes a b", "option strict-writes off\n option quorum-type none\n subvolumes a b")
 
 
 class Served(ExitStack):
@@ -41,7 +42,7 @@ def resume(process):
 
 def test_stale_marker_protects_another_process_until_its_holder_is_killed(other_python, tmp_path):
     with Served().start() as a, Served().start() as b, ExitStack() as stack:
-        (tmp_path / "mirror.vol").write_text(MIRROR.format(a=a.port, b=b.port))
+        (tmp_path / "mirror.vol").write_text(BLAME_MIRROR.format(a=a.port, b=b.port))
         writer = stack.enter_context(other_python.start(*SCRIPT, "write", VOLGRAPH_UID="1000"))
         stack.callback(writer.kill)
         reader = stack.enter_context(other_python.start(*SCRIPT, "read", VOLGRAPH_UID="1001"))
@@ -56,6 +57,22 @@ def test_stale_marker_protects_another_process_until_its_holder_is_killed(other_
         writer.kill()
         assert resume(reader) == "old"
         assert resume(reader) == "silence noted"
+
+
+def test_ticket_outlasts_its_process_and_lets_only_one_replica_serve_alone(other_python, tmp_path):
+    def replace(text):
+        done = other_python.run(*SCRIPT, "replace_text", text)
+        assert done.returncode == 0, done.stderr
+        return done.stdout.strip()
+
+    with Served().start() as a, Served().start() as b:
+        (tmp_path / "mirror.vol").write_text(MIRROR.format(a=a.port, b=b.port))
+        assert replace("old") == ""
+        b.close()
+        assert replace("new") == "old"
+        a.close()
+        b.start()
+        assert replace("stale") == "refused"
 
 
 def test_encrypted_copies_and_the_trash_restore_their_versions(other_python, tmp_path):

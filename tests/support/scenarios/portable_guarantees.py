@@ -53,6 +53,15 @@ def read():
     report("silence noted")
 
 
+def replace_text(text):
+    try:
+        with volgraph.open_sync("mirror.vol", wait=10) as vol:
+            print(vol.read_text("/f") if vol.exists("/f") else "")
+            vol.write_text("/f", text)
+    except OSError as error:
+        print("refused" if "waits for a" in str(error) else error)
+
+
 def check_key_files():
     from volgraph.command import main
     from volgraph.spec_checks import spec_warnings
