@@ -135,7 +135,7 @@ class TicketFiles(Tickets):
         for path in _obsolete(self._subjects(), subject):
             with best_effort(log):  # on Windows, another process may be reading it
                 path.unlink()
-        with (directory / ticket).open("x", encoding="ascii") as file:
+        with (directory / ticket).open("x", encoding="utf-8") as file:
             json.dump({"version": VERSION, "file": _file_id(file.fileno()), **subject._asdict()}, file)
             file.flush()
             local_files.sync_file(file.fileno())
@@ -154,7 +154,8 @@ class TicketFiles(Tickets):
             return None
         with ignoring(log, errno.ENOENT):
             return None if _read(self._directory / ticket) is None else OPEN
-        spent = [path for path in self._directory.glob(f"{ticket}.*") if _read(path) is not None]
+        # `glob` would import a module, possibly from the disk that has just failed.
+        spent = [path for path in self._directory.iterdir() if path.stem == ticket and _read(path) is not None]
         return spent[0].suffix[1:] if spent else None
 
     def spend(self, ticket: str, choice: str) -> str | None:

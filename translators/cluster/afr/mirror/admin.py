@@ -63,6 +63,7 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
         return await self.afr.protocol.heal(request)
 
     async def backlog(self) -> Backlog:
+        await self.afr.fencing.until_decided()
         return await self.afr.protocol.backlog()
 
     def progress(self) -> HealProgress | None:
