@@ -14,7 +14,7 @@ EXAMPLE = ROOT / "examples/pandas_glusterfs.py"
 def test_pandas_example_survives_brick_outage(gluster: Gluster, tmp_path: Path) -> None:
     one, two = gluster.brick("one"), gluster.brick("two")
     spec = tmp_path / "client.vol"
-    spec.write_text(replicate_volfile([one.remote, two.remote]))
+    spec.write_text(replicate_volfile([one.remote, two.remote], more={"quorum-type": "auto"}))
     with subprocess.Popen(
         [sys.executable, EXAMPLE, spec], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as process:

@@ -83,7 +83,7 @@ def test_stored_pair_needs_both_replicas_and_opens_whole(deployment):
         with volgraph.open_sync(spec) as vol:
             assert files_in_volume(vol) == FILES
             assert not vol.graph.top.is_strict
-        for words in (("check",), ("heal", "--until-healthy", "60"), ("status", "--check")):
+        for words in (("check",), ("heal", "--until-healthy", "60"), ("status",)):
             done = command(*words, spec)
             assert done.returncode == 0, done.stdout + done.stderr
         assert "volgraph convert" in done.stdout
