@@ -122,7 +122,8 @@ def page(title: str, names: list[str], cls: type[Translator]) -> str:
     if "*" in cls.ignored_options:
         parts.append("All GlusterFS options are accepted and ignored.\n")
     elif cls.ignored_options:
-        parts.append(f"For compatibility, these options are accepted and ignored: {_code_list(sorted(cls.ignored_options))}.\n")
+        ignored = _code_list(sorted(cls.ignored_options))
+        parts.append(f"For compatibility, these options are accepted and ignored: {ignored}.\n")
     if cls._unsupported_switches:
         parts.append(f"These are accepted only when off: {_code_list(sorted(cls._unsupported_switches))}.\n")
     return "\n".join(parts)
