@@ -100,8 +100,10 @@ def state_directory() -> Path:
 def _file_id(fd: int) -> str:
     if host.IS_LINUX:
         return Disk().file_id(fd)
-    status = os.fstat(fd)  # its device number may change with a reboot
-    return f"{status.st_ino}:{getattr(status, 'st_birthtime', 0)}"
+    status = os.fstat(fd)
+    if host.IS_WINDOWS:  # the device is the volume's serial number, and Wine has no true birth time
+        return f"{status.st_ino}:{status.st_dev}"
+    return f"{status.st_ino}:{getattr(status, 'st_birthtime', 0)}"  # a device number may change with a reboot
 
 
 @contextmanager
