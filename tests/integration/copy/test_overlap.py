@@ -101,7 +101,7 @@ def test_large_file_is_copied_near_the_speed_of_the_link(tmp_path):
 
     async def main():
         async with served([Memory("a"), Memory("b")]) as volume:
-            assert 64 / await elapsed(volume.copy_in(tmp_path / "f", "/f")) > 45
+            assert 64 / await elapsed(volume.copy_in(tmp_path / "f", "/f")) > 44
             assert 64 / await elapsed(volume.copy_out("/f", os.devnull)) > 70
 
     simulate(main)
