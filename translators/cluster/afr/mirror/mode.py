@@ -119,12 +119,19 @@ def mode_of(afr: AfrOptions, obstacle: Obstacle | None, is_stacked: bool) -> Mir
             quorum=Quorum(count, _majority_of(count)),
             has_tiebreaker=count == 2 and afr.quorum_type != "fixed",
         )
+    return _blame_mode(afr, obstacle, is_stacked)
+
+
+def _blame_mode(afr: AfrOptions, obstacle: Obstacle | None, is_stacked: bool) -> MirrorMode:
+    """Rule P9: a flat pair under the blame rules needs both replicas, unless its spec sets a quorum."""
+    choice, count = choice_of(afr), len(afr.children)
     may_guard = choice is Choice.DERIVED and afr.known_children and count > 1
-    needs_both = count == 2 and not afr.quorum_type and not is_stacked  # rule P9
+    is_plain_pair = count == 2 and not afr.quorum_type
+    needs_both = is_plain_pair and not is_stacked
     # Rule M7: nothing above a site can see that its only online replica is stale.
     kind = afr.quorum_type or ("auto" if may_guard or count > 2 else "none")
     quorum = Quorum(count, count) if needs_both else quorum_of(kind, afr.quorum_count, count)
-    quorum = evolve(quorum, was_none=count == 2 and not afr.quorum_type and quorum.overlaps)
+    quorum = evolve(quorum, was_none=is_plain_pair and quorum.overlaps)
     # A pair that needs both has every acknowledged change on each, and the guard would stop it for one suspect copy.
     is_guarded = may_guard and quorum.overlaps and not needs_both
     return MirrorMode(

@@ -1122,7 +1122,11 @@ class DirectoryHeal:
                 return
         was_here = any(entry.missed.get(holder, LACKED).gfid == gfid for holder in holders)
         was_moved_here = entry.has_missed(child) and not was_here
-        if was_moved_here and not healing.afr.replicas.quorum.rules_out_divergence and await has_removed(healing, child, gfid):
+        if (
+            was_moved_here
+            and not healing.afr.replicas.quorum.rules_out_divergence
+            and await has_removed(healing, child, gfid)
+        ):
             await forget_tree(healing, gfid, holders)
 
     async def _assign_own_gfid(self, name: bytes, iatt: Iatt, holders: frozenset[int]) -> Keep:

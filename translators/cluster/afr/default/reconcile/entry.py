@@ -518,7 +518,12 @@ def _best_pre_image(entry: DirEntry, child: int, at_name: PreImage) -> Judging[P
         return at_name
     others = directory.members - {child}
     all_missed = all(directory.is_fully_journaled(other) and entry.has_missed(other) for other in others)
-    if iatt.is_file and all_missed and not directory.quorum.rules_out_divergence and not (yield from _any_has(others, iatt.gfid)):
+    if (
+        iatt.is_file
+        and all_missed
+        and not directory.quorum.rules_out_divergence
+        and not (yield from _any_has(others, iatt.gfid))
+    ):
         return at_name
     return (yield from _pre_image_by_gfid(directory, child, iatt.gfid)) or at_name
 
