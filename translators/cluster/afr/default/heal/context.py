@@ -428,12 +428,14 @@ class HealContext:
         return ", ".join(map(self.name, children))
 
     def _require_all_copies_below(self) -> None:
-        """Raise HealDeferred if a replica is offline in an inner afr that can stay available without a majority.
+        """Raise HealDeferred if a replica is offline in an inner afr that may have been used without a majority.
 
         That replica may have changes that no other has, even if its sibling blames it.
         """
         for node in self.afr.afrs_below:
-            if not node.replicas.quorum.rules_out_divergence and not node.replicas.all_online:
+            quorum = node.replicas.quorum
+            takes_no_part = quorum.overlaps and not quorum.met(node.replicas.up)
+            if not (quorum.rules_out_divergence or node.replicas.all_online or takes_no_part):
                 raise HealDeferred(f"all replicas of {node.name} must be online first")
 
     def require_all(self) -> None:
