@@ -19,7 +19,7 @@ from tests.support.histories.model import Snapshot, snapshot_of
 from tests.support.histories.plans import draw_plan
 from tests.support.histories.runner import KINDS, PING_TIMEOUT, RECONNECT_INTERVAL, Runner
 from tests.support.histories.stacks import STACKS
-from tests.support.rules import BLAME
+from tests.support.rules import BLAME, BLAME_PAIR
 from tests.support.scenarios.serving import ServerProcess
 from volgraph.testing import Tree
 from volgraph.testing._common import innermost_error
@@ -42,7 +42,8 @@ class Processes:
         if not node.children:
             return block(node.name, "storage/posix", {"directory": self.directory / node.name})
         children = [child.name for child in node.children]
-        options = {key.replace("_", "-"): value for key, value in options.items()} | BLAME
+        rules = BLAME_PAIR if len(children) == 2 else BLAME
+        options = {key.replace("_", "-"): value for key, value in options.items()} | rules
         return "".join([*map(self._link, children), block(node.name, "cluster/afr", options, *children)])
 
     def _link(self, name: str) -> str:
