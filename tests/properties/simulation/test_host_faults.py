@@ -114,7 +114,6 @@ def broken(history):
         nightly("rollback", "L32", "pair", 7, "no-resurrection"),
         ("hung-disk", "no fencing", "stragglers", 2, "bounded-time"),
         nightly("clock-jump", "CL1", "pair", 3, "clock-independent"),
-        nightly("slow-healer", "L101", "sites-without-quorum", 8, "no-resurrection"),
     ],
 )
 def test_random_plan_finds_planted_bug(kind, bug, tree, first_seed, invariant):
@@ -177,3 +176,8 @@ def test_removed_file_stays_removed_wherever_upper_healer_is_held(change, leaf, 
 
     assert not failure_report(history)
     assert [*history.images["a"]] == ["/"]
+
+
+def test_held_upper_healer_exposes_planted_bug():
+    with planted("L101"), pytest.raises(AssertionError, match="no-resurrection"):
+        test_removed_file_stays_removed_wherever_upper_healer_is_held("rename", "b", "upper", 1)

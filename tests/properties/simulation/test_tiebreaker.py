@@ -602,3 +602,14 @@ def test_random_orders_never_expose_a_stale_replica(seed):
     seen = simulate(random_orders, seed)
 
     assert (seen["stale"], seen["lost"], seen["conflicts"], seen["unpaired"]) == (0, 0, 0, False)
+
+
+@simulated
+async def test_heal_beside_a_client_with_a_permit_ends_the_grant(servers):
+    async with servers.opened(self_heal_daemon=False) as running:
+        await servers.do("-b")
+        await put(running, b"new")
+        await servers.do("+b")
+        async with servers.opened("other", self_heal_daemon=False) as volume:
+            await volume.heal()
+            assert servers.grants() == PAIRED

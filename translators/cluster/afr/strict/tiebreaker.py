@@ -59,6 +59,8 @@ GRANT_WAIT_SECONDS = 3.0
 """How long calls wait for another host to spend the ticket."""
 PERMIT_SECONDS_MIN = 2.0
 """Until a change has left the other replica out, nothing on the bricks shows that the grant is needed."""
+RELEASE_SECONDS_MAX = PERMIT_SECONDS_MIN + 2 * POLL_SECONDS
+"""By then every other client has seen that the grant can end."""
 UPDATE_SECONDS_MAX = 30.0
 
 
@@ -116,6 +118,8 @@ class TicketTiebreaker(Tiebreaker):
         """Rule P8: the number of the only grant before which this client can have missed none."""
         self._older_fds: Collection[Fd] = ()
         """Those that were open before the predecessor of that grant had ended."""
+        self._is_ending_grant = False
+        """Whether the last step found the peer caught up, but could not end the grant, as while others have permits."""
         self._wakeup, self._stepped = ReplyFuture[None](), ReplyFuture[None]()
         self._is_running = self._is_closed = False
 
@@ -164,10 +168,13 @@ class TicketTiebreaker(Tiebreaker):
         await self._afr.fencing.until_decided()
 
     async def update(self) -> None:
-        self._permit_changed_at = -math.inf
+        clock, self._permit_changed_at = self._afr.seams.clock, -math.inf
         for _ in range(2 if self._is_running else 0):  # the first may have begun before the heal ended
             self._wake()
-            await self._afr.seams.clock.within(UPDATE_SECONDS_MAX, self._stepped)
+            await clock.within(UPDATE_SECONDS_MAX, self._stepped)
+        deadline = self._now() + RELEASE_SECONDS_MAX
+        while self._is_ending_grant and not self._is_closed and self._now() < deadline:
+            await clock.within(UPDATE_SECONDS_MAX, self._stepped)
 
     def close(self) -> None:
         self._is_closed = True
@@ -206,6 +213,7 @@ class TicketTiebreaker(Tiebreaker):
         afr = self._afr
         while not self._is_closed:
             self._wakeup, is_steady = ReplyFuture(), False
+            self._is_ending_grant = False
             with best_effort(log):
                 is_steady = await self._step()
             has_news = self._wakeup.settled
@@ -241,7 +249,9 @@ class TicketTiebreaker(Tiebreaker):
         if granted and usable == BOTH and not self._is_dry_run and await self._has_caught_up(roots):
             await self._copy_removed_files()
             await self._release_permit()
-            return await self._issue_ticket()
+            self._is_ending_grant = True
+            self._is_ending_grant = not await self._issue_ticket()
+            return not self._is_ending_grant
         if self._survivor is not None:
             return False
         if granted:
