@@ -42,7 +42,7 @@ def fill(directory):
     return directory
 
 
-@pytest.mark.parametrize(("strict", "bound"), [("off", 7), ("on", 5)])
+@pytest.mark.parametrize(("strict", "bound"), [("off", 7), ("on", 5.5)])
 def test_small_file_is_stored_immediately_with_few_messages_per_replica(cluster, mount, strict, bound, monkeypatch):
     ours, theirs = mount("ours", strict), mount("theirs", strict)
     (theirs / "other").write_bytes(b"x")

@@ -4,12 +4,12 @@ import attrs
 import pytest
 
 import volgraph
-from tests.support.mirrors import disk_mirror, memory_mirror
+from tests.support.mirrors import memory_mirror
 from volgraph import Graph, Seams, testing
 from volgraph.graph import ROOT_GFID, Call, Fd, Inodes, Loc, features_of
 from volgraph.graph.helpers import entries_of
 from volgraph.testing.runtime.network import SimNetwork
-from volgraph.translators import Client, Memory, Server
+from volgraph.translators import Afr, Client, Memory, Posix, Server
 from volgraph.translators.base import Files, PathTracker, paths
 
 pytestmark = pytest.mark.anyio
@@ -104,7 +104,7 @@ async def test_cache_is_bounded_and_keeps_open_files():
 async def test_path_tracker_keeps_stat_fast_path(tmp_path, monkeypatch):
     for name in "ab":
         (tmp_path / name).mkdir()
-    top = Recorder("top", [disk_mirror(tmp_path / "a", tmp_path / "b")])
+    top = Recorder("top", [Afr("mirror", [Posix(name, directory=str(tmp_path / name)) for name in "ab"])])
     async with volgraph.open(top) as vol:
         await vol.makedirs("/a/b")
         await vol.write_bytes("/a/b/f", b"text")

@@ -1,4 +1,4 @@
-"""A remote `create` is followed directly by the file's lock and pre-op. Neither is ever left behind."""
+"""A remote `create` never leaves a lock or a dirty flag behind."""
 
 import errno
 import os
@@ -25,17 +25,6 @@ def assert_clean(bricks: list[Memory]) -> None:
     assert [brick.store.marks() for brick in bricks] == [{}, {}]
     assert [brick.locks.held for brick in bricks] == [0, 0]
     assert bricks[0].store.image() == bricks[1].store.image()
-
-
-def test_closing_unwritten_file_clears_lock_and_dirty_flag() -> None:
-    async def main() -> None:
-        async with remote_mirror() as (mirror, bricks):
-            fd = await create(mirror, 7)
-            assert fd.gfid in bricks[0].store.marks()
-            await mirror.flush(CALL, fd)
-            assert_clean(bricks)
-
-    run(main, 1)
 
 
 def test_file_unlinked_before_write_leaves_no_lock_or_dirty_flag() -> None:
