@@ -8,10 +8,12 @@ import os
 import stat
 import sys
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
 lazy import fcntl
+lazy import msvcrt
 lazy import tempfile
 
 from ..host import IS_LINUX, geteuid
@@ -194,3 +196,14 @@ def sync_directory(path: str | bytes | os.PathLike[str]) -> None:
             sync_file(fd)
         finally:
             os.close(fd)
+
+
+@contextmanager
+def renaming_alone(lock: Path) -> Iterator[None]:
+    """Windows renames an open handle, so two renames of one file could both succeed. This lock never waits."""
+    if sys.platform == "win32":
+        with lock.open("wb") as file:
+            msvcrt.locking(file.fileno(), msvcrt.LK_NBLCK, 1)
+            yield
+    else:
+        yield

@@ -6,15 +6,12 @@ and copying one never is.
 
 import errno
 import os
-import sys
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 lazy import json
-lazy import msvcrt
 lazy import socket
 
 from .. import host
@@ -106,17 +103,6 @@ def _file_id(fd: int) -> str:
     return f"{status.st_ino}:{getattr(status, 'st_birthtime', 0)}"  # a device number may change with a reboot
 
 
-@contextmanager
-def _renaming_alone() -> Iterator[None]:
-    """Windows renames an open handle, so two renames of one file could both succeed. This lock never waits."""
-    if sys.platform == "win32":
-        with (state_directory() / "tickets.lock").open("wb") as file:
-            msvcrt.locking(file.fileno(), msvcrt.LK_NBLCK, 1)
-            yield
-    else:
-        yield
-
-
 class TicketFiles(Tickets):
     """One file for each ticket, named TICKET while it is open and TICKET.CHOICE afterwards.
 
@@ -163,7 +149,8 @@ class TicketFiles(Tickets):
     def spend(self, ticket: str, choice: str) -> str | None:
         directory = self._directory
         if self.vote(ticket) == OPEN:
-            with ignoring(log, errno.ENOENT), _renaming_alone():  # another process may be first
+            lock = state_directory() / "tickets.lock"
+            with ignoring(log, errno.ENOENT), local_files.renaming_alone(lock):  # another process may be first
                 (directory / ticket).rename(directory / f"{ticket}.{choice}")
         if vote := self.vote(ticket):  # the process that has renamed it may have died before its sync
             with (directory / f"{ticket}.{vote}").open("r+b") as file:

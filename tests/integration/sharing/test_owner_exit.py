@@ -15,7 +15,7 @@ from tests.support.cases import nightly
 from tests.support.commands import command
 from tests.support.gluster.glusterd import is_alive
 from tests.support.sharing.client_processes import AS_OTHER_USER, ClientProcess, client_process
-from tests.support.sharing.specs import on_recommended
+from tests.support.sharing.specs import on_blame_pair, on_recommended
 from tests.support.sharing.specs import spec as spec
 from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph.graph import State
@@ -285,6 +285,7 @@ def swap_in_the_stale_disk(directory: Path) -> None:
     (directory / "b.away").rename(directory / "b")
 
 
+@on_blame_pair
 @pytest.mark.parametrize("remedy", ["the newer disk returns", nightly("it is forgotten")])
 @pytest.mark.parametrize("killed", [True, False])
 def test_volgraph_keep_learns_stale_replica_from_clients(spec: str, tmp_path: Path, killed: bool, remedy: str) -> None:

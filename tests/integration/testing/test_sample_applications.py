@@ -60,7 +60,7 @@ def test_bug_needs_a_kill(name, monkeypatch):
             content_store.write_blob_then_sync,
             "seed 1; two@call:11 kill; one@999999 power abc 1s",
         ),
-        ("lease", "release", lease.release_unconditionally, "seed 1; two@call:5 partition abc 7s"),
+        ("lease", "release", lease.release_unconditionally, "seed 1; one@call:5 partition abc 7s"),
     ],
     ids=["partial_blob", "unsynced_blob", "late_release"],
 )
