@@ -302,8 +302,9 @@ def dead_mount(point: str) -> Iterator[None]:
 
 @pytest.mark.parametrize("bricks", ["a", "b", "ab"])
 @pytest.mark.parametrize("is_dead", [False, True])
-def test_heal_skips_mount_point_inside_replica(bricks: str, is_dead: bool) -> None:
-    spec = write_spec()
+@pytest.mark.parametrize("top", [MIRROR, BLAME_PAIR], ids=["strict", "blame"])
+def test_heal_skips_mount_point_inside_replica(bricks: str, is_dead: bool, top: str) -> None:
+    spec = write_spec(top)
     with volgraph.open_sync(spec) as vol:
         vol.write_bytes("/old", b"x")
     with offline("b"), volgraph.open_sync(spec) as vol:
@@ -313,9 +314,11 @@ def test_heal_skips_mount_point_inside_replica(bricks: str, is_dead: bool) -> No
             stack.enter_context(dead_mount(point) if is_dead else file_system(point, "tmpfs"))
         status, output = command("heal", spec)
         assert (status, Path("b/new").read_bytes()) == (0, b"x"), output
-        assert output.count(f".snapshots is skipped on {bricks[0]}: it is a mount point") == 1
+        if top == BLAME_PAIR:  # a strict mirror never heals what was added to a brick directly
+            assert output.count(f".snapshots is skipped on {bricks[0]}: it is a mount point") == 1
         with volgraph.open_sync(spec) as vol:
-            assert sorted(entry.name for entry in vol.scandir("/")) == [".snapshots", "new", "old"]
+            listed = [".snapshots"] if top == BLAME_PAIR or "a" in bricks else []  # a strict mirror lists one copy
+            assert sorted(entry.name for entry in vol.scandir("/")) == [*listed, "new", "old"]
             with pytest.raises(OSError) as caught:
                 vol.write_bytes("/.snapshots", b"x")
             assert caught.value.errno == errno.EXDEV
@@ -366,15 +369,20 @@ def test_resync_skips_mount_point_inside_source() -> None:
     assert (status, sorted(os.listdir("b"))) == (0, [".glusterfs", "f"]), output
 
 
-def test_mount_hiding_volume_directory_causes_no_removal() -> None:
-    spec = write_spec()
+@pytest.mark.parametrize("top", [MIRROR, BLAME_PAIR], ids=["strict", "blame"])
+def test_mount_hiding_volume_directory_causes_no_removal(top: str) -> None:
+    spec = write_spec(top)
     with volgraph.open_sync(spec) as vol:
         vol.mkdir("/d")
         vol.write_bytes("/d/f", b"x")
     with offline("b"), volgraph.open_sync(spec) as vol:
         vol.write_bytes("/new", b"x")
     with file_system("a/d", "tmpfs"), volgraph.open_sync(spec) as vol:
-        assert any("d is skipped on a" in item.reason for item in vol.heal(verify=True).pending)
+        report = vol.heal(verify=True)
+        if top == BLAME_PAIR:
+            assert any("d is skipped on a" in item.reason for item in report.pending)
+        else:
+            assert [(item.path, item.errors) for item in report.failed] == [(b"/d", (("a", errno.EXDEV),))]
         assert sorted(entry.name for entry in vol.scandir("/")) == ["d", "new"]
         assert os.listdir("a/d") == []
         assert Path("b/new").exists()
