@@ -321,7 +321,8 @@ def test_heal_skips_mount_point_inside_replica(bricks: str, is_dead: bool, top: 
             assert sorted(entry.name for entry in vol.scandir("/")) == [*listed, "new", "old"]
             with pytest.raises(OSError) as caught:
                 vol.write_bytes("/.snapshots", b"x")
-            assert caught.value.errno == errno.EXDEV
+            assert caught.value.errno == (errno.EXDEV if listed else errno.EIO)
+            vol.write_bytes("/other", b"x")
             assert vol.heal(verify=True).clean
 
 
