@@ -79,7 +79,8 @@ def git(where: Path) -> None:
 def archives(where: Path) -> None:
     make_tree(where / "source")
     run("cp", "-a", "source", "tree", where=where)
-    run("tar", "cf", "tree.tar", "tree", where=where)
+    # A failover or a heal changes ctimes, and tar then exits with 1. The diff below finds anything that it has missed.
+    run("sh", "-c", "tar cf tree.tar --warning=no-file-changed tree || [ $? = 1 ]", where=where)
     (where / "unpacked").mkdir()
     run("tar", "xf", "tree.tar", "-C", "unpacked", where=where)
     run("diff", "-r", "tree", "unpacked/tree", where=where)
