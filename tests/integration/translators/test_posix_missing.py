@@ -147,7 +147,8 @@ def test_hints_recover_from_wrongly_mounted_and_replaced_disk(tmp_path: Path) ->
         umount b && mkdir b/photos && mount --bind disk b/photos || exit 77
         {volgraph} accept m.vol b && echo "accepted the wrong directory"
         {volgraph} status m.vol
-        umount b/photos && mount --bind disk b && {volgraph} status --check m.vol && echo "all is well"
+        umount b/photos && mount --bind disk b && {volgraph} heal m.vol  # that issues a new ticket
+        {volgraph} status --check m.vol && echo "all is well"
         umount b && rmdir b/photos
         {volgraph} accept m.vol b && echo "accepted the mount point"; ls -A b
         mount -t tmpfs -o size=9M new b || exit 77
