@@ -46,6 +46,9 @@ def test_volgraph_and_glusterfs_share_files_on_arbiter_volume(cluster: Cluster, 
     in_child(fill_shallow, plain)
     expected = local_snapshot(plain)
     with mounted(volume) as mount, volgraph.open_sync(volume.url) as vol:
+        links = [mount.path / f".meta/graphs/active/photos-client-{number}/private" for number in range(3)]
+        # A mount is ready with a quorum, and would leave heals for the brick that it reaches later.
+        wait_until(lambda: all("connected = 1" in link.read_text() for link in links), "the mount to reach all bricks")
         vol.copy_in(plain, "/ours")
         assert in_child(local_snapshot, mount.path / "ours") == expected
 

@@ -16,6 +16,7 @@ import volgraph
 from tests.support.cases import nightly
 from tests.support.gluster.volfiles import volume
 from tests.support.mirrors import disk_mirror
+from tests.support.rules import blame_mirror
 from tests.support.scenarios import serving
 from tests.support.scenarios.serving import ServerProcess
 from tests.support.storage.descriptors import low_limit, until_refused
@@ -25,7 +26,7 @@ from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import State
 from volgraph.sharing.control_socket import ControlSockets
 from volgraph.sharing.rpc import ask
-from volgraph.translators import Afr, Client, Posix
+from volgraph.translators import Client, Posix
 from volgraph.translators.cluster.afr.mirror.membership import generations
 
 pytestmark = pytest.mark.anyio
@@ -56,7 +57,7 @@ def client(server):
 
 
 def opened(replicas, strict, **options):
-    return volgraph.open(Afr("mirror", list(replicas), strict_writes=strict, **options), wait=HANG_SECONDS)
+    return volgraph.open(blame_mirror("mirror", replicas, strict_writes=strict, **options), wait=HANG_SECONDS)
 
 
 def run(*words):
