@@ -20,8 +20,8 @@ from tests.support.paths import ROOT
 from tests.support.status import MEMBER_FIELDS
 from volgraph import translators
 from volgraph.admin import health
-from volgraph.graph import Graph, Translator
-from volgraph.graph.graph import _INHERITED, own_nodes
+from volgraph.graph import Graph, Translator, children_first
+from volgraph.graph.graph import _INHERITED
 from volgraph.graph.link import _Linker
 from volgraph.graph.status import Code, Impact, tree
 from volgraph.graph.status.probe import with_problems
@@ -172,7 +172,7 @@ def pytest_configure(config):
     _wrap(health, "node_as_json", lambda encode, status: encode(_without_layers(status)))
     _wrap(tree, "node_as_json", _encode_status)
     _INHERITED[Layer] = ()  # look up the child's fop for each call, because tests replace fops of running nodes
-    fingerprint.own_nodes = lambda top: [node for node in own_nodes(top) if not isinstance(node, Layer)]
+    fingerprint.children_first = lambda *args: [node for node in children_first(*args) if not isinstance(node, Layer)]
     if config.args_source is not pytest.Config.ArgsSource.ARGS:
         config.args = [str(ROOT / "tests" / path) for path in (ALL if config.option.layers == "all" else SAMPLE)]
 
