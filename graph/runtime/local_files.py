@@ -200,10 +200,10 @@ def sync_directory(path: str | bytes | os.PathLike[str]) -> None:
 
 @contextmanager
 def renaming_alone(lock: Path) -> Iterator[None]:
-    """Windows renames an open handle, so two renames of one file could both succeed. This lock never waits."""
+    """Windows renames an open handle, so two renames of one file could both succeed. Wait up to ten seconds."""
     if sys.platform == "win32":
         with lock.open("wb") as file:
-            msvcrt.locking(file.fileno(), msvcrt.LK_NBLCK, 1)
+            msvcrt.locking(file.fileno(), msvcrt.LK_LOCK, 1)
             yield
     else:
         yield

@@ -148,9 +148,9 @@ class TicketFiles(Tickets):
 
     def spend(self, ticket: str, choice: str) -> str | None:
         directory = self._directory
-        if self.vote(ticket) == OPEN:
-            lock = state_directory() / "tickets.lock"
-            with ignoring(log, errno.ENOENT), local_files.renaming_alone(lock):  # another process may be first
+        lock = state_directory() / "tickets.lock"
+        with ignoring(log, errno.ENOENT), local_files.renaming_alone(lock):  # another process may be first
+            if self.vote(ticket) == OPEN:
                 (directory / ticket).rename(directory / f"{ticket}.{choice}")
         if vote := self.vote(ticket):  # the process that has renamed it may have died before its sync
             with (directory / f"{ticket}.{vote}").open("r+b") as file:

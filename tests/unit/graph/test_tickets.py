@@ -70,6 +70,7 @@ def test_unknown_ticket_cannot_be_spent(store):
     assert (store.vote("01"), store.spend("01", "a0")) == (None, None)
 
 
+@pytest.mark.skipif(host.IS_WINDOWS, reason="on Windows, a lock keeps the rival out")
 @pytest.mark.parametrize("rival", ["a0", "b0"])
 def test_spender_that_loses_the_rename_returns_the_winning_choice(rival, files, monkeypatch):
     rename = Path.rename
