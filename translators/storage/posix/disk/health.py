@@ -166,6 +166,8 @@ class Worker:
 FILE_NAME = b"health_check"
 RETRY_SECONDS = 1.0
 """The maximum interval between checks of a brick that is down or read-only."""
+LOCATION_SECONDS = 5.0
+"""The interval at which a brick verifies that it is still at its path. That takes two stats, which wake no disk."""
 ON_DEMAND_SECONDS = 1.0
 """How long a call waits for an on-demand check, and the minimum interval between such checks."""
 
@@ -283,6 +285,10 @@ class WatchedBrick(Protocol):
         """Run one health check. Raises `OSError` if it fails."""
         ...
 
+    def check_location(self) -> None:
+        """Take the brick down if it is no longer at its path, as after a mount over it."""
+        ...
+
     def check_passed(self) -> None:
         """Handle a passed check: bring the brick up if it is down."""
         ...
@@ -298,7 +304,7 @@ class Watch:
 
     It checks every `interval` seconds (0: only while the brick is down or read-only) and on request, and takes the
     brick down if a check fails or takes longer than `timeout` (0: no limit). `work` runs the brick's fops; the brick
-    does not come up while one of them hangs.
+    does not come up while one of them hangs. Between checks, it verifies the brick's location.
     """
 
     brick: WatchedBrick
@@ -335,8 +341,7 @@ class Watch:
     async def run(self) -> None:
         """Run checks until cancelled."""
         while True:
-            with anyio.move_on_after(self._pause):
-                await self._soon
+            await self._wait_for_check()
             self._soon = ReplyFuture()
             failure = await self._failure()
             if failure is not None:
@@ -345,6 +350,17 @@ class Watch:
             requested, self._requested = self._requested, None
             if requested is not None:
                 requested.resolve(None)
+
+    async def _wait_for_check(self) -> None:
+        """Return when a check is due or requested. A brick that goes down requests one."""
+        remaining = self._pause
+        while True:
+            with anyio.move_on_after(min(remaining, LOCATION_SECONDS)):
+                await self._soon
+            remaining -= LOCATION_SECONDS
+            if self._soon.settled or remaining <= 0:
+                return
+            self.brick.check_location()
 
     @property
     def _pause(self) -> float:

@@ -24,6 +24,7 @@ from volgraph.graph.runtime.mounts import DISKS
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import SPEC, Code
 from volgraph.translators import Posix
+from volgraph.translators.storage.posix.disk import health
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time(autojump=False)]
 
@@ -85,6 +86,19 @@ async def test_failed_health_check_takes_brick_down_until_one_passes(tmp_path: P
         await brick.lk(Call(client="b", lk_owner=b"b"), fd, LockCommand.SET, Flock())
     async with running(tmp_path, mode) as bench:
         assert not bench.brick.suspect
+
+
+@pytest.mark.parametrize("interval", [0, 3600])
+async def test_location_is_verified_between_health_checks(tmp_path: Path, monkeypatch, interval: int) -> None:
+    monkeypatch.setattr(health, "LOCATION_SECONDS", 0.01)
+    place = tmp_path / "brick"
+    place.mkdir()
+    async with running(place, health_check_interval=interval) as bench:
+        await anyio.sleep(0.05)
+        assert bench.brick.space is None  # no health check has woken the disk
+        place.rename(tmp_path / "covered")
+        place.mkdir()
+        await wait_for_state(bench.brick, State.DOWN)
 
 
 @in_both_modes
