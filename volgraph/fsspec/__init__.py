@@ -8,7 +8,7 @@ transaction  `with fs.transaction:`
 uploads      the atomic replacement of a file by `pipe`, `put` and `cp`
 urls         URLs, paths and storage options
 volumes      the open volume that file systems share
-workarounds  stack inspection for fsspec, dask and pyarrow; deferred signals
+workarounds  stack inspection for fsspec, zarr, dask and pyarrow; deferred signals
 """
 
 from .filesystem import VolumeFileSystem

@@ -1,4 +1,4 @@
-"""Workarounds for what fsspec, dask and pyarrow do not pass on to a file system.
+"""Workarounds for what fsspec, zarr, dask and pyarrow do not pass on to a file system.
 
 Some of the application's arguments, and the thread or task on whose behalf a call runs, can only be read from stack
 frames. This module also defers termination signals while a transaction ends.
@@ -92,6 +92,26 @@ def makes_parents() -> bool:
     if value and not makes:
         raise TypeError(f"fsspec treats any string as true: auto_mkdir must be True or False, not {value!r}")
     return makes
+
+
+KEY_VALUE_STORES = frozenset(("fsspec.mapping", "zarr.storage._fsspec"))
+"""The modules that make paths from keys, and pass them unescaped to methods that expand patterns."""
+
+
+def is_called_by_store() -> bool:
+    """Return whether a mapper or a zarr store makes the current call, directly or through fsspec's wrappers.
+
+    A subclass of the mapper would not do: `fsspec.get_mapper` and unpickling always create the base class.
+    """
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        module = str(frame.f_globals.get("__name__"))
+        if module in KEY_VALUE_STORES:
+            return True
+        if not module.startswith(("fsspec.", "volgraph.fsspec.")):
+            break
+        frame = frame.f_back
+    return False
 
 
 def read_by_dask_write() -> Iterator[tuple[object, list[str]]]:
