@@ -194,6 +194,58 @@ def test_adoption_keeps_both_files_with_the_same_name(disks, joins_later):
         assert sorted(vol.read_text(name) for name in vol.listdir("/")) == ["one\n", "one\ntwo\n"]
 
 
+@pytest.mark.parametrize("disks", ["abc", "acb", "bac", "cba"])
+@pytest.mark.parametrize("joins_later", [False, True])
+def test_directory_keeps_its_name_against_symlinks(disks, joins_later):
+    directory("b/media", file="film")
+    for name in "ac":
+        os.mkdir(name)
+        os.symlink("../b/media", f"{name}/media")
+    if joins_later:
+        adopt(pool(disks[0]))
+    adopt(pool(disks))
+    with volgraph.open_sync(pool(disks)) as vol:
+        assert sorted(vol.listdir("/")) == ["media", "media.from-a", "media.from-c"]
+        assert vol.read_text("media/film") == "b/media"
+        assert {vol.readlink(f"media.from-{name}") for name in "ac"} == {"../b/media"}
+
+
+@pytest.mark.parametrize("disks", ["ab", "ba"])
+def test_orphaned_directory_keeps_its_name_against_an_orphaned_symlink(disks):
+    directory("a", file="f")
+    adopt(pool(disks))
+    directory("b/media", file="film")
+    os.symlink("../b/media", "a/media")
+    adopt(pool(disks))
+    with volgraph.open_sync(pool(disks)) as vol:
+        assert (vol.read_text("media/film"), vol.readlink("media.from-a")) == ("b/media", "../b/media")
+
+
+@pytest.mark.parametrize("disks", ["ab", "ba"])
+def test_rebuild_keeps_a_symlink_against_the_directory_of_an_outdated_disk(disks):
+    directory("b/current", file="f")
+    adopt(pool(disks))
+    top = pool(disks)
+    os.rename("b", "offline")
+    with volgraph.open_sync(top) as vol:
+        vol.rmtree("current")
+        vol.symlink("v2", "current")
+    os.rename("offline", "b")
+    adopt(pool(disks, namespace="rebuilt"))
+    with volgraph.open_sync(pool(disks, namespace="rebuilt")) as vol:
+        assert (vol.readlink("current"), vol.read_text("current.from-b/f")) == ("v2", "b/current")
+
+
+def test_orphaned_directory_does_not_displace_a_symlink_of_the_pool():
+    directory("a/v2", file="f")
+    os.symlink("v2", "a/current")
+    adopt(pool())
+    directory("b/current", file="f")
+    adopt(pool())
+    with volgraph.open_sync(pool()) as vol:
+        assert (vol.read_text("current/f"), vol.read_text("current.from-b/f")) == ("a/v2", "b/current")
+
+
 # --- unfinished adoptions ---------------------------------------------------------------------------------------------
 
 

@@ -328,7 +328,7 @@ async def free_names(
 
 
 async def rename_aside(members: Members, child: Translator, loc: Loc, ours: Collection[Gfid]) -> Loc | None:
-    """Free a name on `child` by renaming its object, as from `film.mkv` to `film.from-b.mkv`. Return the new loc.
+    """Free a name on `child` by renaming its object, as from `film.mkv` to `film.mkv.from-b`. Return the new loc.
 
     An empty directory, or the old copy of a migrated file, is removed instead, and None is returned.
 

@@ -2,7 +2,8 @@
 
 Orphans are adopted at the operator's request. Nothing is overwritten: an orphan whose name belongs to another object is
 renamed. A file takes over an existing entry only if it replaced that entry's file out of band, or if the operator chose
-it in a conflict on a mirror child.
+it in a conflict on a mirror child. The only object of the pool that gives up its name is a symlink, to a directory of a
+disk that joins.
 """
 
 import errno
@@ -11,12 +12,15 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, closing, suppress
 
-from volgraph.graph import NULL_GFID, Entry, Gfid, Iatt, Loc, Translator, fan_out
+from volgraph.graph import NULL_GFID, Entry, Gfid, Iatt, Loc, Translator, fan_out, host
 from volgraph.graph.healing import HealReport, HealRequest, Resolution
 from volgraph.graph.helpers import entries_of
 from volgraph.graph.runtime.tasks import checkpoint
-from volgraph.translators.common.missed_changes import CLOCKS_DIFFER_NS
+from volgraph.graph.xdata import CHECK_ONLY_KEY, PRE_IMAGE_KEY
+from volgraph.translators.common.missed_changes import CLOCKS_DIFFER_NS, expecting
+from volgraph.translators.common.nameless import find_nameless
 
+from .. import entry_ops
 from ..access import copy_access, join_access, keeping_mtime
 from ..attrs import LACKING, NOT_OURS
 from ..backlog import LocationRecord, backlog_directory, free_name, is_at, location_of, read_backlog
@@ -28,6 +32,8 @@ from ..transaction import read_settled
 from .migrate import Copy, clear_staging, compare_with_known, difference, sole_migration
 
 TARGET_BYTES_MAX = 4096
+SYMLINK = stat.S_IFLNK >> 12
+"""A value of `Entry.kind`."""
 
 
 def in_adoption_order(
@@ -36,8 +42,8 @@ def in_adoption_order(
     """Yield the children's entries in one directory. Of several with one name, the one to keep it comes first.
 
     Among copies of one file, the most recently modified comes first. While a lost namespace is rebuilt, the same goes
-    for different files, except that those on a disk known to be outdated come last. Otherwise the order of the children
-    decides.
+    for different files, except that those on a disk known to be outdated come last. Otherwise a symlink comes after the
+    other objects of current disks, as it may point to one of them. The order of the children decides the rest.
     """
     by_name = defaultdict[bytes, list[tuple[Translator, Entry]]](list)
     for child, entries in there.items():
@@ -50,6 +56,8 @@ def in_adoption_order(
         if older is not None and len(files) == len(found) and not any(iatt.is_dir for iatt in files.values()):
             ranks = {child: (child.name in older, -iatt.mtime_ns) for child, iatt in files.items()}
             found.sort(key=lambda each: ranks[each[0]])
+        elif any(entry.kind == SYMLINK for _, entry in found):
+            found.sort(key=lambda each: (each[0].name in members.maybe_outdated, each[1].kind == SYMLINK))
         yield from ((child, name, entry) for child, entry in found)
 
 
@@ -119,6 +127,9 @@ async def adopt_copy(members: Members, child: Translator, loc: Loc) -> str:
 async def adopt_directory(members: Members, child: Translator, loc: Loc) -> str:
     """Adopt a directory, or merge it with the directory of the same name. Its contents are adopted afterwards."""
     call = members.own_call()
+    # On any other disk, the directory may be a leftover that a client has replaced with the symlink.
+    is_joining = members.is_unadopted(child) and child.name not in members.maybe_outdated
+    note = await _rename_symlink_aside(members, loc) if is_joining else ""
     async with locked(members, (loc,)):
         try:
             known = (await members.namespace.lookup(call, loc)).iatt
@@ -128,7 +139,7 @@ async def adopt_directory(members: Members, child: Translator, loc: Loc) -> str:
             async with _adding_entry(members, child, loc.parent):
                 await members.namespace.mkdir(making, loc, stat.S_IRWXU, 0)
             await join_access(members, child, loc, iatt.gfid)
-            return ""
+            return note
         if known.is_dir:
             await _join_directories(members, child, loc, known)
             return "joined"
@@ -137,6 +148,24 @@ async def adopt_directory(members: Members, child: Translator, loc: Loc) -> str:
         await child.rename(only_for(members, NULL_GFID, iatt.gfid), loc, place)
     await adopt_directory(members, child, place)
     return f"as {place.name.decode(errors='replace')}"
+
+
+async def _rename_symlink_aside(members: Members, loc: Loc) -> str:
+    """If the pool has a symlink at `loc`, rename it as if it were an orphan. Return a note with its new name, or "".
+
+    Before they are pooled, disks are often tied together by symlinks to each other's directories.
+    """
+    link = await read_settled(members, lambda: object_or_none(members, members.own_call(), loc))
+    if link is None or not link.iatt.is_symlink or link.data_child is None:
+        return ""
+    aside = await _free_place(members, link.data_child, loc)
+    # The names are not locked yet, so the rename must fail if a client has changed either.
+    renaming = members.own_call({PRE_IMAGE_KEY: expecting(NULL_GFID, link.gfid), CHECK_ONLY_KEY: 1})
+    async with keeping_mtime(members, (members.namespace, link.data_child), loc.parent):
+        await entry_ops.rename(members, renaming, loc, aside)
+    note = f"the symlink that had this name is now {host.fsdecode(aside.name)}"
+    await members.decisions.repair(link.data_child, loc, "renamed", f"a joining disk has a directory there; {note}")
+    return note
 
 
 async def _join_directories(members: Members, child: Translator, loc: Loc, known: Iatt) -> None:
@@ -210,7 +239,8 @@ async def enter(members: Members, child: Translator, loc: Loc, iatt: Iatt) -> No
 # 1. The child has the old file, or the old file's location record names the child.
 # 2. The backlog has no entry for the old file.
 # 3. The new file has no gfid, or it was written after the last change to the namespace entry. The second case is needed
-#    because a mirror assigns a gfid to everything it finds.
+#    because a mirror assigns a gfid to everything it finds. Or a deduplicator has made the name a hard link to another
+#    file, which may be of any age: see `_is_deduplicated`.
 
 
 async def adopt_replacement(members: Members, child: Translator, loc: Loc, gfid: Gfid, is_asked: bool = False) -> bool:
@@ -248,7 +278,25 @@ async def is_replaced_out_of_band(members: Members, child: Translator, loc: Loc,
         new = (await child.lookup(members.own_call(), loc)).iatt
     except OSError as error:
         return error.errno == errno.ENODATA
-    return new.mtime_ns > old.entry.iatt.ctime_ns + (0 if members.is_exclusive else CLOCKS_DIFFER_NS)
+    is_newer = new.mtime_ns > old.entry.iatt.ctime_ns + (0 if members.is_exclusive else CLOCKS_DIFFER_NS)
+    return is_newer or await _is_deduplicated(members, child, loc, old.gfid, new)
+
+
+async def _is_deduplicated(members: Members, child: Translator, loc: Loc, old: Gfid, new: Iatt) -> bool:
+    """Return whether the child's name for the file `old` was replaced with a hard link to `new`, of the same size.
+
+    The child must still have `old` as a nameless file. A disk that was restored, or has lost power, can also have a
+    hard link at this name, but one from before `old` was created.
+    """
+    if new.nlink < 2 or mirrors_in(child):  # a mirror would reply for one replica, and the others may have the name
+        return False
+    nameless = await find_nameless(child, members.own_call(), old)
+    if nameless is None or nameless.size != new.size:
+        return False
+    if not await is_at(members, members.namespace, new.gfid, Loc(new.gfid)):
+        return True
+    # If `new` is the old copy of a migrated file, the name would lead to that file's current contents.
+    return await child_of_original(members, child, new.gfid, loc) is None
 
 
 async def _may_be_entered(members: Members, file: Iatt) -> bool:
