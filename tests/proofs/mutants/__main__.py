@@ -44,6 +44,7 @@ from tests.proofs.mutants.suspects import SUSPECTS
 from tests.proofs.mutants.transactions import TRANSACTIONS
 from tests.proofs.mutants.trees import TREES
 from tests.proofs.mutants.unreadable_blocks import UNREADABLE_BLOCKS
+from tests.proofs.mutants.unstorable import UNSTORABLE_ENTRIES
 
 __all__ = ["MUTANTS", "Mutant", "Outcome", "majority", "mirror", "run_mutant"]
 
@@ -78,6 +79,7 @@ MUTANTS = tuple(
             *STRICT_READS,
             *TREES,
             *UNREADABLE_BLOCKS,
+            *UNSTORABLE_ENTRIES,
         ),
         key=lambda mutant: mutant.id,
     )

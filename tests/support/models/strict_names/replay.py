@@ -168,7 +168,7 @@ class Errno(str):
 def _replay(entries, choices, calls):
     async def main():
         async with strict_volume(read_subvolume=choices.pick("abc")) as volume:
-            volume.afr.protocol.sweeper.schedule = lambda: None  # the scenario decides when to sweep
+            volume.afr.protocol.sweeper.schedule = lambda _: None  # the scenario decides when to sweep
             await (replay := Replay(volume, choices)).populate(entries)
             for call in calls(replay.specification):
                 await replay.step(call)

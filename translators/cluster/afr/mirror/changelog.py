@@ -67,6 +67,8 @@ ZEROS = bytes(COUNTERS.size)
 ARBITER_OFFSET: int = COUNTERS.unpack(ARBITER_MARKER)[0]
 CREATED_BY_HEAL = 1 << 16
 NO_REPLICAS: frozenset[int] = frozenset()
+UNSTORABLE_KEY = "trusted.glusterfs.volgraph.unstorable"
+"""In a strict mirror, the xattr that lists the entries which a copy of a directory has refused."""
 
 
 class Kind(IntEnum):
@@ -303,7 +305,7 @@ class Keys:
     def _all_names(self) -> frozenset[str]:
         of_changes = (self.dirty, self.own_dirty, self.incomplete, self.unverified, *self.pending, *self.moved)
         of_root = superblock.keys(self.afr, positions=range(len(self.pending)))
-        return frozenset((*of_changes, *of_root, RECORD_KEY, RECEIPT_KEY, STRICT_KEY, MODE_KEY))
+        return frozenset((*of_changes, *of_root, RECORD_KEY, RECEIPT_KEY, UNSTORABLE_KEY, STRICT_KEY, MODE_KEY))
 
     @_pre_ops.default
     def _default_pre_ops(self) -> Sequence[dict[str, bytes]]:

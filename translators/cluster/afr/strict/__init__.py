@@ -9,6 +9,7 @@ Modules, in reading order:
     transaction      changes under several holds; this client's table of holds
     recovery         making copies equal before they are used; unfinished moves
     changes          the outcome of a change that has lost its majority
+    unstorable       entries that the file system of one replica refuses
     copying          comparing and overwriting one copy
     slices           healing and scrubbing an object beside its writers
     block_slices     that for the data of a file
