@@ -104,8 +104,9 @@ class HealItem:
     """The report on one object that needed a heal. Only `gfid` is required.
 
     - `blamed` are the children that missed something, and `sources` those that have everything.
-    - `reason` tells people why the object is not healed. Code acts on `code`, and on `errors`: the errnos that the heal
-      met, each with the name of the replica, or "" if that is unknown.
+    - `reason` tells people why the object is not healed, or what its heal has found and where it has set a copy aside.
+      Code acts on `code`, and on `errors`: the errnos that the heal met, each with the name of the replica, or ""
+      if that is unknown.
     - `conflicts` is what the operator has to decide.
     - `removed` are entries that the volume had removed while a replica was offline. `came_back` are restored entries
       that may have been removed on the other replicas.
@@ -134,7 +135,8 @@ class HealReport:
 
     `pending` objects are waiting, usually for an offline child. `split_brain` objects need the operator's decision, and
     `failed` ones hit an error. `unlisted` counts healed objects that are not in `healed`, since a background heal
-    limits the length of that list.
+    limits the length of that list. `uncompared` names the replicas, disks and subtrees that were offline or quarantined
+    during any part of a scrub.
     """
 
     healed: list[HealItem] = field(factory=list)
@@ -142,11 +144,13 @@ class HealReport:
     split_brain: list[HealItem] = field(factory=list)
     failed: list[HealItem] = field(factory=list)
     unlisted: int = 0
+    uncompared: list[str] = field(factory=list)
 
     def __repr__(self) -> str:
         """Return counts only, for use in a notebook: a returning replica may have missed thousands of files."""
         left = f"{len(self.pending):,} pending, {len(self.split_brain):,} in conflict, {len(self.failed):,} failed"
-        return f"<HealReport: {len(self.healed) + self.unlisted:,} healed, {left}>"
+        uncompared = f"; not compared: {', '.join(self.uncompared)}" if self.uncompared else ""
+        return f"<HealReport: {len(self.healed) + self.unlisted:,} healed, {left}{uncompared}>"
 
     def add(self, other: HealReport) -> None:
         """Merge another report into this one."""
@@ -155,6 +159,7 @@ class HealReport:
         self.split_brain += other.split_brain
         self.failed += other.failed
         self.unlisted += other.unlisted
+        self.uncompared = sorted({*self.uncompared, *other.uncompared})
 
     @property
     def items(self) -> list[HealItem]:
@@ -163,8 +168,8 @@ class HealReport:
 
     @property
     def clean(self) -> bool:
-        """Whether nothing is left to heal."""
-        return not (self.pending or self.split_brain or self.failed)
+        """Whether nothing is left to heal, and a scrub has compared every replica. Bit rot leaves no other trace."""
+        return not (self.pending or self.split_brain or self.failed or self.uncompared)
 
     @property
     def waits_for_repair(self) -> bool:

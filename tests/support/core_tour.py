@@ -89,9 +89,9 @@ def survive(outage_of_c) -> None:
 
     corrupt(Path("b/kept"))
     succeeds("scrub", "m.vol")
-    (conflict_copy,) = Path("b").glob("kept.conflict-b-*")
-    repaired = AFTER | {conflict_copy.name: "\0" * len(AFTER["kept"])}
-    require_files(a=repaired, b=repaired, c=repaired)
+    (outvoted,) = Path("b").glob(".glusterfs/volgraph.set-aside/*/*")
+    assert outvoted.read_text() == "\0" * len(AFTER["kept"])
+    require_files(a=AFTER, b=AFTER, c=AFTER)
     require_verdict("healthy")
 
 

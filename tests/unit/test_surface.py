@@ -155,6 +155,7 @@ async def trees(do: Do, vol: Any, directory: Path) -> list[Any]:
     into = await do(vol.copy_in, directory / "t", "/t")
     out = await do(vol.copy_out, "/t", directory / "back")
     report, pending, probed = await do(vol.heal), await do(vol.pending), await do(vol.probe)
+    assert (await do(vol.scrub)).clean
     health = await do(vol.health)
     same = (directory / "back/d/f").read_bytes()
     return [

@@ -40,11 +40,14 @@ from volgraph.graph.healing import (
     Resolution,
     invalid_rule,
 )
+from volgraph.graph.status.probe import status_of
+from volgraph.graph.status.tree import nodes_of
 from volgraph.graph.walk import fill_heal_paths, fill_paths, listing
 
 from ..errors import StrPath
 from ..vfs.attr_ops import VolumeAttributes
 from ..vfs.resolver import as_bytes, components
+from .health import missing_children
 from .membership import refuse_site
 from .pools import prepare_heal
 from .report import (
@@ -136,6 +139,7 @@ async def _heal(
     """Heal behind the servers, then the local mirrors in rounds, then the clusters above them."""
     graph = volume.graph
     await volume._caller.check_for_disks()
+    offline_before = _offline_children(graph) if verify else []
     subtrees = Subtrees(graph, host.fsdecode(path), rate, progress, passes)
     healed_below = await subtrees.heal(verify)
     scope, unlisted = await _scope_of(volume, path, resolution is not None)
@@ -165,7 +169,19 @@ async def _heal(
             report.add(await follower.catch_up(HealRequest(verify=verify, rate=rate, progress=progress)))
     subtrees.add_to(report)
     report.failed += unhealable(graph)
+    if verify:
+        unused = [*offline_before, *_offline_children(graph), *_quarantined_children(graph)]
+        report.add(HealReport(uncompared=[*rounds.uncompared, *unused]))
     return report
+
+
+def _offline_children(graph: Graph) -> list[str]:
+    """Name the offline children of all clusters. A mirror reports its own, but a pool or a plugin may not."""
+    return [child.name for _, child in missing_children(status_of(graph.top, {}, {}))]
+
+
+def _quarantined_children(graph: Graph) -> list[str]:
+    return [node.name for node in nodes_of(status_of(graph.top, {}, {})) if node.is_up and node.is_quarantined]
 
 
 async def _with_paths(graph: Graph, report: HealReport, verify: bool, resolution: Resolution | None) -> HealReport:
@@ -223,6 +239,8 @@ class HealRounds:
     unfinished: dict[Translator, list[Gfid]] = field(init=False, factory=dict)
     others: list[HealReport] = field(init=False, factory=list)
     """What a background healer or another caller has healed concurrently."""
+    uncompared: list[str] = field(init=False, factory=list)
+    """See `HealReport`."""
 
     def in_scope(self, gfid: Gfid) -> bool:
         """Return whether an object was requested. Others, such as a file's parent, are healed but never resolved."""
@@ -277,6 +295,7 @@ class HealRounds:
                 found.add(await self._heal(node, healable, verify and number == 0))
             found.healed += self._healed_by_others(found.healed)
             _keep_name_changes(report, found)
+            self.uncompared += found.uncompared
             report.healed += found.healed
             report.pending, report.split_brain, report.failed = found.pending, found.split_brain, found.failed
             if found.healed:

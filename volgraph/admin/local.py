@@ -90,6 +90,8 @@ class LocalAdmin(Admin):
             healed = await heal(self._client, path, is_full, resolution, progress, rate or math.inf)
             if verify:
                 await remove_abandoned(self._client, path)
+            else:  # an accept fills one replica, and makes no claim about the others
+                healed.uncompared.clear()
         if accept is not None:
             await mark_taken_in(self.graph.top)
         if old:

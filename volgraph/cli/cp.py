@@ -239,7 +239,7 @@ def _brick_path_hint(args: argparse.Namespace, graph: Graph, source: str, spec: 
         if inside != "." and inside.split("/")[0] not in ("..", ".glusterfs"):
             words = ["--copy", copy, "-r"] if os.path.isdir(path) else ["--copy", copy]
             command = SpecWords(spec, spec_options_of(args)).command("cp", *words, path=f"/{inside}")
-            return f"; to get what {copy} has there: {command} HERE"
+            return f"; to get what {copy} has there: {command} NEW_NAME"
     return ""
 
 

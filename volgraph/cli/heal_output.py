@@ -4,12 +4,13 @@ The text has one line per object, or per finding of a `cluster/unify`, and the c
 """
 
 import errno
+import itertools
 import math
 import os
 import posixpath
+import re
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import groupby
 from pathlib import PurePosixPath
 from typing import Any
 
@@ -22,8 +23,10 @@ from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, one_line
 from volgraph.graph.status.diagnosis import remedies_in
 from volgraph.graph.status.text import duration, hint, hints
 from volgraph.graph.status.tree import NodeStatus, nodes_of
+from volgraph.graph.types import NAME_BYTES_MAX
 from volgraph.volspec.errors import printable
 lazy from volgraph.graph.admin import Finding
+lazy from volgraph.translators.common.cluster import cut, split_extension
 
 from ..admin.health import offline, with_spec
 from ..text import SpecWords, human
@@ -62,6 +65,10 @@ def lines_of(
     counts = (len(report.healed), len(report.pending), len(conflicts), len(report.failed))
     more_counts = f", {len(removed):,} removed" * bool(removed) + f", {len(came_back):,} came back" * bool(came_back)
     yield "{} healed, {} pending, {} in conflict, {} failed".format(*counts) + more_counts
+    if report.uncompared:
+        yield printable(
+            f"warning: the scrub is incomplete, because it could not compare {', '.join(report.uncompared)}"
+        )
 
 
 def missing_lines(missing: Iterable[tuple[NodeStatus, NodeStatus]], spec: SpecWords) -> Iterator[str]:
@@ -207,6 +214,7 @@ class ConflictAt:
         return posixpath.dirname(self.path), self.conflict.reason
 
 
+LABEL_CHARACTERS_MAX = 32
 MANY = 5
 """More conflicts of one kind than this are printed and resolved as a group. Attribute conflicts always are."""
 
@@ -231,7 +239,7 @@ def _conflict_lines(conflicts: Sequence[ConflictAt], spec: SpecWords, limit: flo
     def group_of(each: ConflictAt) -> tuple[str, str]:
         return each.kind if each.conflict.metadata or counts[each.kind] > MANY else (each.path, "")
 
-    for (path, _), found in groupby(sorted(conflicts, key=group_of), group_of):
+    for (path, _), found in itertools.groupby(sorted(conflicts, key=group_of), group_of):
         group = list(found)
         conflict = group[0].conflict
         if len(group) > 1:
@@ -268,7 +276,17 @@ def _version_lines(about: dict[str, str], path: str, spec: SpecWords) -> Iterato
 def _read_command(at: ConflictAt, replica: str) -> tuple[str, ...]:
     """Return the command that copies one replica's version out of the volume."""
     recursive = ["-r"] if any(each.kind == "directory" for each in at.conflict.versions) else []
-    return ("volgraph", "cp", *recursive, "--copy", replica, f"{SPEC}:{at.path}", "HERE")
+    return ("volgraph", "cp", *recursive, "--copy", replica, f"{SPEC}:{at.path}", unused_local_path(at.path, replica))
+
+
+def unused_local_path(path: str, label: str) -> str:
+    """Return a path for a hint to copy to, such as `./plan.b.txt` for `/plan.txt`. Nothing exists there."""
+    stem, extension = split_extension(host.fsencode(posixpath.basename(path) or "root"))
+    label = re.sub(r"[^\w-]", "-", label, flags=re.ASCII)[:LABEL_CHARACTERS_MAX]
+    tags = (f".{label}" if number == 1 else f".{label}-{number}" for number in itertools.count(1))
+    endings = (tag.encode() + extension for tag in tags)
+    paths = ("./" + host.fsdecode(cut(stem, NAME_BYTES_MAX - len(ending)) + ending) for ending in endings)
+    return next(each for each in paths if not os.path.lexists(each))
 
 
 def _file_set_hints(at: ConflictAt, spec: SpecWords) -> Iterator[str]:
@@ -315,6 +333,7 @@ def report_as_json(
         "pending": list(map(_item, report.pending)),
         "conflicts": list(map(_item, report.split_brain)),
         "failed": list(map(_item, report.failed)),
+        "uncompared": report.uncompared,
         "kept_out": {node.name: with_spec(node, spec).kept_out for node in quarantined},
         "advice": {each.node: one_line(each.message, each.remedies, spec) for each in advice},
         "away": {child.name: child.reason for _, child in missing},

@@ -316,11 +316,11 @@ def _place_options(args: argparse.Namespace) -> list[str]:
 
 
 def _summary(report: RestoreReport, args: argparse.Namespace, name: str, path: str) -> Iterator[str | Remedy]:
-    same = _place_options(args)
+    as_of: tuple[str, ...] = ()
     counts = f"{report.unchanged:,} unchanged, {report.missed:,} not restored"
     yield f"{report.restored:,} restored ({human(report.bytes)}), {counts}"
     if args.as_of is not None and report.time is not None:
-        same += ["--as-of", time_text(report.time)]
+        as_of = ("--as-of", time_text(report.time))
         yield f"this is the state of {time_text(report.time)}"
     if report.saved:
         yield f"{report.saved:,} saved as conflict copies (*.conflict-local-*), because the target lacks their contents"
@@ -332,9 +332,9 @@ def _summary(report: RestoreReport, args: argparse.Namespace, name: str, path: s
         earlier = ("--as-of", time_text(report.last_complete), "--to", "/last-complete")
         yield _with_out(_command("to restore that beside the present files", args, path, *earlier), args.out)
     if any(note.outcome is RestoreOutcome.EXISTS for note in report.notes):
-        yield _command(
-            "to replace them, and save readable unsent edits as conflict copies", args, path, "--overwrite", *same
-        )
+        yield "the present files were kept, because --overwrite was not given"
+        beside = (*as_of, "--to", posixpath.join(args.to or "/", "restored"))
+        yield _with_out(_command("to restore them beside the present files", args, path, *beside), args.out)
     elif not report.restored and args.as_of is None:
         yield _command("to see the earlier states", args, path, "--list")
     if report.took_over:
@@ -342,4 +342,4 @@ def _summary(report: RestoreReport, args: argparse.Namespace, name: str, path: s
         yield Remedy("to record that there", ("volgraph", "heal", SPEC))
     elif not report.is_owner and path == "/" and not _place_options(args):
         yield "the target still belongs to the volume that it was copied from"
-        yield _command("to take it over, and give up what is missing", args, path, "--anyway", *same)
+        yield _command("to take it over, and give up what is missing", args, path, "--anyway", *as_of)

@@ -1,4 +1,4 @@
-"""versions: list conflict copies, with the commands that restore or remove them."""
+"""versions: list conflict copies, with the commands that fetch or remove them."""
 
 import argparse
 import errno
@@ -22,6 +22,7 @@ lazy from volgraph.translators.common.cluster import (
     file_of,
     is_block_copy,
     is_conflict_copy,
+    is_conflict_copy_of,
     may_be_conflict_copy_of,
     may_be_shortened,
     without_tag,
@@ -47,6 +48,7 @@ from .files import when
 from .heal_output import (
     found_lines,
     print_hints,
+    unused_local_path,
 )
 
 WITHOUT_FILE = "without a file and perhaps the only copy"
@@ -124,7 +126,7 @@ def _advice(
     own_name: str,
     where: VolumePath,
 ) -> Iterator[Remedy]:
-    """Yield the commands that restore or remove conflict copies.
+    """Yield the commands that fetch or remove conflict copies. None of them overwrites a file.
 
     `file` is the original of the first whole one, unless that is part of a database. `own_name` is an unused name for
     the first directory, which is more than a version: its files may exist nowhere else.
@@ -139,8 +141,8 @@ def _advice(
         yield Remedy("a database and its -wal or -journal file belong together: open them in place, or move them all")
     elif whole:
         which = "one" if whole == files else "a whole copy"
-        yield Remedy("compare a conflict copy with its file first: after bit rot, the conflict copy is the damaged one")
-        yield Remedy(f"to overwrite its file with {which}", ("volgraph", "mv", f"{SPEC}:{whole[0]}", f"{SPEC}:{file}"))
+        fetch = ("volgraph", "cp", f"{SPEC}:{whole[0]}", unused_local_path(file, "other"))
+        yield Remedy(f"to fetch {which} and compare it with its file", fetch)
     if directories:
         rename = ("volgraph", "mv", f"{SPEC}:{directories[0]}", f"{SPEC}:{own_name}")
         yield Remedy("a directory may have files that exist nowhere else; to keep it", rename)
@@ -215,13 +217,13 @@ async def _below(volume: Volume, path: str) -> Sequence[tuple[str, os.stat_resul
     st = await volume.lstat(path)
     if is_conflict_copy(host.fsencode(posixpath.basename(path))):
         return [(path, st)]
-    is_directory = stat.S_ISDIR(st.st_mode)
+    is_directory, name = stat.S_ISDIR(st.st_mode), host.fsencode(posixpath.basename(path))
     found, todo = [], [path if is_directory else posixpath.dirname(path)]
     while todo:
         with suppress(ReplicasDiffer):  # skip a directory until its own conflict is resolved
             async for entry in volume.scandir(todo.pop()):
                 if is_conflict_copy(host.fsencode(entry.name)):
-                    if is_directory or _file_of(entry.path) == path:
+                    if is_directory or is_conflict_copy_of(host.fsencode(entry.name), name):
                         found.append((entry.path, stat_result(entry.iatt)))
                 elif is_directory and entry.is_dir():
                     todo.append(entry.path)

@@ -174,6 +174,8 @@ class Standby:
                     log_advised_scrub(mirrors[0].name)
                 try:
                     report = await self._admin.heal(verify=True, rate=rate if rate < math.inf else default_rate)
+                    if report.uncompared:
+                        raise OSError(errno.ENOTCONN, f"it could not compare {', '.join(report.uncompared)}")
                     log_scrub(mirrors[0].name, report)
                     advice.scrubbed(clock.monotonic())
                     self._scrubbed_at = clock.time_ns() / 1e9

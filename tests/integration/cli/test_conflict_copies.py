@@ -23,7 +23,7 @@ from volgraph.text import SpecWords
 from volgraph.translators import Afr, Memory, Posix, Unify
 from volgraph.translators.cluster.afr.default.heal import conflict_copies
 from volgraph.translators.cluster.afr.mirror import superblock
-from volgraph.translators.common.cluster import file_of, is_conflict_copy, version_of
+from volgraph.translators.common.cluster import file_of, is_conflict_copy, with_tag
 
 pytestmark = pytest.mark.anyio
 KEY = "trusted.afr.mirror.versions.volgraph-id"
@@ -285,13 +285,13 @@ def test_client_reports_conflict_copies_of_served_mirror() -> None:
         ("_part.ORC", "__part.ORC{}"),
         ("city=St.Louis", "_city=St.Louis{}"),
         ("_notes", "_notes{}"),
-        ("_notes.txt", "_notes{}.txt"),
-        ("watch?v=a.mp4", "watch?v=a{}.mp4"),
+        ("_notes.txt", "_notes.txt{}"),
+        ("watch?v=a.mp4", "watch?v=a.mp4{}"),
     ],
 )
 def test_conflict_copy_name_round_trips_to_original_name(name: str, version: str) -> None:
     tag = ".conflict-b-2026-01-01-2"
-    kept = version_of(name.encode(), tag)
+    kept = with_tag(name.encode(), tag)
     assert (kept.decode(), is_conflict_copy(kept), file_of(kept)) == (version.format(tag), True, name.encode())
 
 

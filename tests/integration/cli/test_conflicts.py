@@ -206,7 +206,7 @@ async def test_metadata_conflict_names_the_differing_attribute(tmp_path: Path, c
         assert conflict_reasons(await vol.pending()) == conflict_reasons(await vol.heal()) == {"/out": why}
 
 
-async def test_majority_rule_repairs_bit_rot_and_saves_conflict_copy(tmp_path: Path, anyio_backend: str) -> None:
+async def test_majority_rule_repairs_bit_rot_and_sets_the_copy_aside(tmp_path: Path, anyio_backend: str) -> None:
     for name in "abc":
         (tmp_path / name).mkdir()
     async with mirrored(tmp_path, *"abc") as vol:
@@ -224,9 +224,8 @@ async def test_majority_rule_repairs_bit_rot_and_saves_conflict_copy(tmp_path: P
     assert conflict_reasons(verified) == {"/x": "the versions differ, b alone"}
     assert resolved.clean
     for name in "abc":
-        found = contents(tmp_path / name)
-        assert found.pop("x") == "photo"
-        assert list(found.values()) == ["phot0"]
+        assert contents(tmp_path / name) == {"x": "photo"}
+    assert [each.read_text() for each in tmp_path.glob("b/.glusterfs/volgraph.set-aside/*/*")] == ["phot0"]
 
 
 async def test_heal_progress_callback_gets_report_for_each_step(files: Path) -> None:

@@ -76,7 +76,7 @@ def test_printed_resolve_commands_quote_special_file_names(run: Runner, tmp_path
     run_printed(read_a)
     run_printed(keep_b)
 
-    assert (tmp_path / "HERE").read_text() == "on a"
+    assert (tmp_path / f"{name}.a").read_text() == "on a"
     assert (tmp_path / "a/photos" / name).read_text() == "another on b"
     assert "source=a" in keep_a
 
@@ -194,14 +194,14 @@ def test_versions_lists_conflict_copies_with_working_hints(run: Runner, tmp_path
     assert run("versions", "m.vol:/tree/x")[1].splitlines()[1] == "1 kept"
     status, out, _ = run("versions", "m.vol:/tree")
     one, two, count, *_ = out.splitlines()
-    take_one, remove_one, remove_all = printed_commands(out)
+    fetch_one, remove_one, remove_all = printed_commands(out)
     assert (status, count) == (0, "2 kept")
     assert re.fullmatch(f"kept         /tree/x.conflict-b-{day}  11 bytes, newer than its file  .*", one)
-    assert re.fullmatch(f"kept         /tree/x.conflict-b-{day}.txt  11 bytes, newer than its file  .*", two)
-    run_printed(take_one)
-    assert (tmp_path / "a/tree/x").read_text() == "by a person"
-    assert (tmp_path / "a/tree/x.txt").read_text() == "today's"
-    assert run_printed(remove_one.replace(" rm ", " rm -f ")) == ""
+    assert re.fullmatch(f"kept         /tree/x.txt.conflict-b-{day}  11 bytes, newer than its file  .*", two)
+    run_printed(fetch_one)
+    assert (tmp_path / "x.other").read_text() == "by a person"
+    assert (tmp_path / "a/tree/x").read_text() == "today's"
+    assert run_printed(remove_one) == ""
     assert "2 of them newer than the file" in out
     assert "1 discarded" in run_printed(remove_all)
     assert run("versions", "m.vol")[1] == "0 kept\n"

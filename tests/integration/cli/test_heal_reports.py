@@ -39,13 +39,13 @@ def test_tie_stays_a_conflict_and_no_hint_moves_its_blocks_over_the_file(tmp_pat
     run(1, "status", "--check", "m.vol")
     listing = run(0, "versions", "m.vol")
     assert "f.conflict-b-blocks-" in listing
-    assert "volgraph mv" not in listing
+    assert "volgraph cp" not in listing
 
     run(0, "resolve", "m.vol:/f", "source=b")
     assert {(disk / "f").read_text() for disk in disks} == {"good"}
     run(0, "status", "--check", "m.vol")
-    (move,) = (line for line in run(0, "versions", "m.vol").splitlines() if "volgraph mv" in line)
-    assert "-blocks-" not in move
+    (fetch,) = (line for line in run(0, "versions", "m.vol").splitlines() if "volgraph cp" in line)
+    assert "-blocks-" not in fetch
 
 
 def test_progress_of_a_fill_shows_counts_without_a_total():

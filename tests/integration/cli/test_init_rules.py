@@ -189,7 +189,7 @@ def test_hints_resolve_the_conflict_of_a_merge(served, flags):
         assert "0 in conflict" in resolved.stdout  # it exits with 1, because c is still being filled
         run_printed(resume)
 
-        assert Path("HERE").read_text() == "one"
+        assert Path("f.a").read_text() == "one"
         (conflict_copy,) = Path("a").glob("f.conflict-*")
         assert_in_use({"f": "two", conflict_copy.name: "one"})
 

@@ -114,13 +114,12 @@ def test_hint_joins_its_line_while_names_stay_escaped(capsys):
 
 
 @pytest.mark.parametrize("stale_replica", [("--recommended",)], indirect=True, ids=["recommended"])
-def test_strict_scrub_logs_conflict_copy_with_original_path(stale_replica):
+def test_strict_scrub_logs_path_and_location_of_outvoted_copy(stale_replica):
     assert command("heal", "m.vol").returncode == 0
     Path("b/notes/plan.txt").write_text("edited")
-    assert (
-        "saved /notes/plan.txt on b as the conflict copy plan."
-        in command("scrub", "--log-level", "warning", "m.vol").stderr
-    )
+    log = command("scrub", "--log-level", "warning", "m.vol").stderr
+    (saved,) = Path("b").absolute().glob(".glusterfs/volgraph.set-aside/*/*")
+    assert any("/notes/plan.txt" in line and str(saved) in line for line in log.splitlines())
 
 
 @pytest.mark.parametrize("name", [*SERVICES, *JOBS])

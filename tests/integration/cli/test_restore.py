@@ -173,8 +173,9 @@ def test_listed_time_selects_its_version_and_hints_keep_the_options(workdir, run
 
     status, output = run("restore", "v.vol", "--as-of", first, "--to", "old", "/docs/one")
 
-    assert (status, run(*hinted(output, "--overwrite"))[0]) == (1, 0)
-    assert [(workdir / f"a/{name}/one").read_text() for name in ("old", "docs")] == ["one", "two"]
+    assert (status, run(*hinted(output, "--to"))[0]) == (1, 0)
+    found = [(workdir / f"a/{name}/one").read_text() for name in ("old/restored", "old", "docs")]
+    assert found == ["one", "two", "two"]
 
 
 def test_ambiguous_time_fails_and_its_hints_restore_a_state_with_a_future_date(workdir, run):

@@ -128,7 +128,11 @@ def test_different_file_is_replaced_only_with_overwrite_and_is_saved(create, run
     status, output = run("restore", "--out", "out", "v.vol", "/docs/one")
     assert (status, Path("out/one").read_text()) == (1, "mine")
 
-    assert run(*hint(output, "--overwrite"))[0] == 0
+    assert run(*hint(output, "--out"))[0] == 0
+    assert [Path(each).read_text() for each in ("out/one", "out/restored/one")] == ["mine", "one"]
+    shutil.rmtree("out/restored")
+
+    assert run("restore", "--overwrite", "--out", "out", "v.vol", "/docs/one")[0] == 0
     assert [path.read_text() for path in sorted(Path("out").iterdir())] == ["one", "mine"]
     assert os.stat("out").st_mode & 0o777 == 0o750
 

@@ -171,9 +171,9 @@ def test_adopt_keeps_same_named_files_from_another_disk(tmp_path: Path, capsys: 
     assert main(["adopt", home_spec(tmp_path, red=red, blue={"c.jpg": b"1"}, black=black)]) == 0
 
     output = read_stdout(capsys)
-    assert "(as a.from-black.txt, with the same contents)" in output
-    assert "(as b.from-black.txt, " in output
-    assert (tmp_path / "black/a.from-black.txt").read_bytes() == b"same"
+    assert "(as a.txt.from-black, with the same contents)" in output
+    assert "(as b.txt.from-black, " in output
+    assert (tmp_path / "black/a.txt.from-black").read_bytes() == b"same"
 
 
 def read_stdout(capsys: pytest.CaptureFixture[str]) -> str:

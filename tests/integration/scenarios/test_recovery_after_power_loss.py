@@ -131,7 +131,7 @@ def test_until_healthy_scrubs_for_a_mirror_above(tmp_path):
 
 async def codes(vol):
     health = await vol.health()
-    return health.verdict, {finding.code for finding in health.findings} - {Code.CONFLICT_COPIES}
+    return health.verdict, {finding.code for finding in health.findings} - {"set-aside"}
 
 
 def scrubs_in(caplog):

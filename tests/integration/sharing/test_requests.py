@@ -143,7 +143,7 @@ def test_heal_report_round_trips_through_json() -> None:
     assert report_from_json(json.loads(json.dumps(report_as_json(report)))) == report
 
 
-@pytest.mark.parametrize("reply", [None, {}, [], [[], [], []], [[1], [], [], []], [[["x"] * 6], [], [], []]])
+@pytest.mark.parametrize("reply", [None, {}, [], [[], [], []], [[1], [], [], [], []], [[["x"] * 6], [], [], [], []]])
 def test_malformed_heal_report_raises_eproto(reply: object) -> None:
     with pytest.raises(OSError, match="malformed") as caught:
         report_from_json(reply)
@@ -153,7 +153,7 @@ def test_malformed_heal_report_raises_eproto(reply: object) -> None:
 @pytest.mark.parametrize("version", [["a", "large", 1], ["a", 1, None], ["a", 1.5, 1], ["a"]])
 def test_malformed_conflict_version_raises_eproto(version: list) -> None:
     with pytest.raises(OSError) as caught:
-        report_from_json([[], [], [["00" * 16, [], [], "", "/f", [["", "", [version]]]]], []])
+        report_from_json([[], [], [["00" * 16, [], [], "", "/f", [["", "", [version]]]]], [], []])
     assert caught.value.errno == errno.EPROTO
 
 

@@ -89,7 +89,7 @@ def test_heal_and_scrub_repair_strict_mirror_after_outage(servers, tmp_path):
 
     (tmp_path / "a/d/f").write_bytes(b"rot")
     assert "/d/f" in run(0, "scrub", SPEC)
-    assert [each.read_bytes() for each in (tmp_path / "b/d").glob("f.conflict-a-*")] == [b"rot"]
+    assert [each.read_bytes() for each in tmp_path.glob("a/.glusterfs/volgraph.set-aside/*/*")] == [b"rot"]
     assert_current(tmp_path / "a")
 
 

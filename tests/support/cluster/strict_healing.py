@@ -33,6 +33,9 @@ class StrictVolume:
     def tree(self, name):
         return {path: each.content for path, each in self.bricks[name].image().items()}
 
+    def set_aside(self, name):
+        return [contents.read(0, contents.size) for contents, _ in self.bricks[name].store.set_aside.values()]
+
     async def codes(self):
         return {str(finding.code) for finding in (await self.vol.health()).findings}
 

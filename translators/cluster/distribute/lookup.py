@@ -6,7 +6,6 @@ are queried, as a file stays on its child when it is renamed or the volume grows
 
 import errno
 import stat as mode_bits
-import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 
 from attrs import define
@@ -30,7 +29,7 @@ from volgraph.graph.errors import ABSENT, with_errno
 from volgraph.graph.features import PathHint, lookup_components, lookup_path
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.status import Remedy, refusal
-from volgraph.translators.common.cluster import LINK_MODE, is_durable_at, version_of
+from volgraph.translators.common.cluster import LINK_MODE, conflict_copy_names, is_durable_at
 
 from . import dir_heal
 from .dir_heal import gfid_at
@@ -486,11 +485,9 @@ async def clear_hidden(children: Children, call: Call, found: Found, loc: Loc) -
 
 
 async def _free_name(children: Children, child: Translator, at: Loc) -> Loc:
-    """Return a free name for a conflict copy, as a heal would: `name.conflict-photos-replicate-1-2025-12-31.jpg`."""
-    day = time.strftime("%Y-%m-%d", time.gmtime(children.node.seams.clock.time_ns() // 10**9))
-    tag = f".conflict-{child.name.replace('/', '-')[:64]}-{day}"
-    for number in range(1, 1000):
-        candidate = Loc(parent=at.parent, name=version_of(at.name, tag if number == 1 else f"{tag}-{number}"))
+    """Return a free name for a conflict copy, as a heal would: `name.jpg.conflict-photos-replicate-1-2025-12-31`."""
+    for name in conflict_copy_names(at.name, child.name, children.node.seams.clock.time_ns()):
+        candidate = Loc(parent=at.parent, name=name)
         if await find_or_none(children, children.own_call(), candidate) is None:
             return candidate
     raise refusal(errno.EEXIST, "this name already has 999 conflict copies from today", Remedy("remove some of them"))

@@ -10,9 +10,7 @@
 """
 
 import errno
-import time
 from contextlib import suppress
-from itertools import count
 
 import anyio
 
@@ -24,7 +22,7 @@ from volgraph.graph.logs import get_logger
 from volgraph.graph.status import Code
 from volgraph.graph.status.probe import query, status_of
 from volgraph.graph.status.tree import NodeStatus, nodes_of, with_served
-from volgraph.translators.common.cluster import version_of
+from volgraph.translators.common.cluster import conflict_copy_names
 
 from .helpers import look_up
 
@@ -106,12 +104,11 @@ class UnreadableFiles:
 
 async def save_as_conflict_copy(volume: Translator, path: bytes, place: Loc, origin: str) -> None:
     """Rename the object at a place. `origin`, such as a replica, becomes part of its name."""
-    day = time.strftime("%Y-%m-%d", time.gmtime(volume.seams.clock.time_ns() // 10**9))
-    tag = f".conflict-{origin.replace('/', '-')[:64]}-{day}"
-    for number in count(1):
-        name = version_of(place.name, tag if number == 1 else f"{tag}-{number}")
+    for name in conflict_copy_names(place.name, origin, volume.seams.clock.time_ns()):
         if await look_up(volume, Call(), place.parent, name) is None:
             break
+    else:
+        raise OSError(errno.EEXIST, "this name has too many conflict copies from today", host.fsdecode(path))
     await volume.rename(Call(), place, Loc(parent=place.parent, name=name))
     log.warning("%r: a version that the restore replaces is saved as %r", host.fsdecode(path), host.fsdecode(name))
 

@@ -446,7 +446,7 @@ async def _edit_out_of_band(volume: Volume, workdir: Path, path: str, verdicts: 
     near.write_bytes(edited)
     near.with_name("by-hand").write_bytes(b"a new file\n")
     _typed("scrub")
-    await volume.heal(verify=True)
+    await volume.scrub()
     verdicts.check("the new file is on both disks", _lacking(far.with_name("by-hand"), b"a new file\n"))
     verdicts.check("the edited file cannot be opened until the conflict is resolved", await _usable(volume, path))
 
@@ -458,7 +458,7 @@ async def _edit_out_of_band(volume: Volume, workdir: Path, path: str, verdicts: 
     _typed("resolve", path=path, after="source=near")
     _say_report(await volume.heal(path, resolve="source=near"))
     verdicts.check("both disks have the edited file", _lacking(far, edited))
-    beside = next(far.parent.glob(f"{far.stem}.conflict-far-*"), far)
+    beside = next(far.parent.glob(f"{far.name}.conflict-far-*"), far)
     verdicts.check("the other version is saved as a conflict copy", _lacking(beside, before))
 
     step("Edit it out of band again: this time the mirror knows that only one replica has changed")
@@ -471,7 +471,7 @@ async def _edit_out_of_band(volume: Volume, workdir: Path, path: str, verdicts: 
     step("A disk changes one bit of a file, and reports no error")
     _flip(far)
     _typed("scrub", path=path)
-    report = await volume.heal(path, verify=True)
+    report = await volume.scrub(path)
     _say_report(report)
     verdicts.check("the damage is found, though size and time are the same", _unlisted(report, path, (near, far)))
     _typed("resolve", "--discard", path=path, after="source=near")

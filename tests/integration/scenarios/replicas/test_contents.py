@@ -46,7 +46,7 @@ def test_conflict_copy_keeps_the_file_extension(a: Path, b: Path) -> None:
         assert len(conflicts(heal(vol, full=True))) == len(names)
     assert healed_files(a, b, resolve="source=a") == {
         "IMG.1.jpg": b"a",
-        "IMG.1.conflict-b.jpg": b"b",
+        "IMG.1.jpg.conflict-b": b"b",
         ".profile": b"a",
         ".profile.conflict-b": b"b",
         "2025.12": b"a",

@@ -26,10 +26,13 @@ from volgraph.admin.encoding import report_as_json, report_from_json
 from volgraph.command import main
 from volgraph.testing.sweeps.injection import OK, FaultInjector, failing
 from volgraph.translators import Posix
+from volgraph.translators.common.cluster import database_of
 
 
 def download(vol, name: str, local: Path) -> dict[str, bytes]:
-    found = {each: vol.read_bytes(f"/{each}") for each in vol.listdir("/") if each.startswith(name)}
+    found = {
+        each: vol.read_bytes(f"/{each}") for each in vol.listdir("/") if database_of(each.encode()) == name.encode()
+    }
     for each, data in found.items():
         (local / each).write_bytes(data)
     return found
@@ -136,10 +139,14 @@ def test_diverged_database_is_one_conflict_and_both_versions_survive(a, b, kille
             assert (files(a), files(b)) == before
         assert vol.status().conflicts == 1
         assert vol.heal("/app.db", resolve=f"source={winner}").clean
-        (saved,) = [name for name in vol.listdir("/") if ".conflict-" in name and name.endswith(".db")]
+        (saved,) = [name for name in vol.listdir("/") if ".db.conflict-" in name and name[-1].isdigit()]
         assert (rows(vol), rows(vol, saved)) == ({"both", winner}, {"both", loser})
         assert not list(vol.pending().items)
-    kept = {name: data for name, data in common_files(a, b).items() if name.startswith("app.db")}
+    kept = {
+        name: data
+        for name, data in common_files(a, b).items()
+        if name.startswith("app.db") and ".conflict-" not in name
+    }
     assert kept == before["ab".index(winner)]
 
 
@@ -167,7 +174,7 @@ def test_database_that_was_used_directly_on_a_brick_is_one_conflict(a, b, killed
     with open_disk_mirror(a, b) as vol:
         assert len(conflict_names(vol.heal())) == 1
         assert vol.heal("/app.db", resolve=f"source={winner}").clean
-        (saved,) = [name for name in vol.listdir("/") if ".conflict-" in name and name.endswith(".db")]
+        (saved,) = [name for name in vol.listdir("/") if ".db.conflict-" in name and name[-1].isdigit()]
         assert (rows(vol), rows(vol, saved)) == ({"both", winner}, {"both", loser})
     assert healed_files(a, b, full=True)
 

@@ -4,7 +4,7 @@ import errno
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 
-from attrs import define
+from attrs import define, evolve
 
 from volgraph.graph import Gfid, Iatt, Loc, Translator, children_first, host
 from volgraph.graph.admin import (
@@ -56,8 +56,20 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
 
     async def heal(self, request: HealRequest) -> HealReport:
         resolves_path = request.resolve is not None and request.scope is not None  # part of healing this history
-        if request.verify and not resolves_path and self.afr.is_started and self.afr.monitor.has_other_histories:
+        is_scrub = request.verify and not resolves_path and self.afr.is_started
+        if not is_scrub:
+            return await self._heal(request)
+        if self.afr.monitor.has_other_histories:
             await require_healed_histories(self.afr)
+        await self.afr.quiet()  # a replica that has just connected is admitted first
+        replicas = self.afr.replicas
+        before = {child: replicas.members[child].online_changes for child in replicas.up}
+        report = await self._heal(request)
+        stayed = {child for child, changes in before.items() if replicas.members[child].online_changes == changes}
+        uncompared = self.afr.listed - replicas.outsiders - stayed
+        return evolve(report, uncompared=[replicas.name_of(child) for child in sorted(uncompared)])
+
+    async def _heal(self, request: HealRequest) -> HealReport:
         if request.background:
             return await self.afr.healer.heal(None, request.verify, pace=ScrubThrottle(request.rate))
         return await self.afr.protocol.heal(request)

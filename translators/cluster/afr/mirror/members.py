@@ -197,6 +197,8 @@ class Member:
     """Whether it went down and has not been online since."""
     departures: int = 0
     """How often it has stopped being `ONLINE` or `FENCED`. Each time, its locks and fds count as lost."""
+    online_changes: int = 0
+    """How often it has become `ONLINE`, or stopped being so. Unlike `departures`, this also counts a fence."""
     disconnections: int = 0
     """How often it has gone down. Unlike `departures`, this also counts while it does not serve."""
     departed_ns: int | None = None

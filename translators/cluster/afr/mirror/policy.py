@@ -1,7 +1,7 @@
 """Split-brain policies: how the operator chooses between versions of which none is known to be right.
 
 A policy applies to split-brains and nothing else. The losing version is saved as a conflict copy, unless the policy
-discards it.
+discards it. Contents that lose by `majority` are set aside on their brick instead.
 """
 
 from collections.abc import Mapping, Sequence

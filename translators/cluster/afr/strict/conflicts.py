@@ -13,6 +13,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import chain
+from typing import NamedTuple
 
 from volgraph.graph import Fd, Gfid, Iatt, Loc, NewAttributes, fail, host, read_in_full
 from volgraph.graph.errors import DAMAGED, ReplicasDiffer
@@ -23,7 +24,7 @@ from volgraph.translators.common.cluster import BLOCKS_TAG, range_checksums
 from volgraph.translators.common.watches import Ranges
 
 from ..mirror.heal.attributes import SKIP_HOST_OWNED, CopyAttributes, ambiguous
-from ..mirror.heal.conflict_copies import conflict_names, record_conflict_copies
+from ..mirror.heal.conflict_copies import conflict_names, record_conflict_copies, set_aside_outvoted
 from ..mirror.heal.decisions import Step
 from ..mirror.listing import list_directory
 from ..mirror.query import unchecked_error
@@ -44,6 +45,12 @@ class CopiesDiffer(ReplicasDiffer):
     def __init__(self, gfid: Gfid, groups: Sequence[frozenset[int]], unknown: Mapping[int, OSError]) -> None:
         super().__init__(gfid.text, "a copy was changed outside the volume")
         self.groups, self.unknown = groups, unknown
+
+
+class Choice(NamedTuple):
+    source: int
+    note: str
+    """For the report: where the outvoted copies are, or ""."""
 
 
 async def keep_equal_copies(copier: Copier, hold: Hold, chosen: int | None) -> None:
@@ -88,11 +95,12 @@ async def choose_source(
     groups: Sequence[frozenset[int]],
     unknown: Mapping[int, OSError],
     resolution: Resolution | None,
-) -> int | None:
+) -> Choice | None:
     """Rule 43: choose among groups of equal copies, and save the others. Return None if the operator has to decide.
 
     Without a named source, the largest group wins, unless a heal may have enlarged it after a tie. Nothing else
     decides, as a partial copy has any size and mtime.
+    An outvoted copy is set aside. One that loses by the operator's choice becomes a conflict copy.
     An `unknown` copy could not be compared. It may belong to any group, or be a version that nothing would save.
     """
     choices = {afr.replicas.name_of(replica): group for group in groups for replica in group}
@@ -111,11 +119,17 @@ async def choose_source(
     else:
         raise OSError(errno.EINVAL, f"choose a copy with source={' or source='.join(sorted(choices))}")
     source = min(winners)
-    if not (resolution and resolution.discard):
-        for loser in [min(each) for each in groups if each != winners]:
-            await _preserve(afr, found, source, loser, is_requested=resolution is not None)
+    losers = [] if resolution and resolution.discard else [min(each) for each in groups if each != winners]
+    try:
+        notes = [await _preserve(afr, found, source, loser, is_requested=resolution is not None) for loser in losers]
+    except OSError as error:
+        if resolution is not None or error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            raise
+        # A failed heal leaves no trace in `status`, although reads may still return the outvoted copy.
+        log.warning("%s: no space to save an outvoted copy of %s, so it is a conflict", afr.name, found.gfid.text)
+        return None
     afr.heal_log.record(Step.CHOOSE, Loc(found.gfid), frozenset[int]().union(*groups) - winners, [source], why)
-    return source
+    return Choice(source, "; ".join(filter(None, notes)))
 
 
 def _cannot_save(afr: ReplicaSet, unknown: Mapping[int, OSError]) -> OSError:
@@ -143,16 +157,23 @@ async def preserve_tie(afr: ReplicaSet, gfid: Gfid, ties: Mapping[rules.Versions
             log.warning("%s: cannot save the disputed blocks of %s on %s: %s", afr.name, gfid.text, name, error)
 
 
-async def _preserve(afr: ReplicaSet, found: Survey, source: int, loser: int, is_requested: bool) -> None:
-    """Save a losing file. Refuse the operator's choice of a directory if that would lose entries."""
+async def _preserve(afr: ReplicaSet, found: Survey, source: int, loser: int, is_requested: bool) -> str | None:
+    """Save a losing file. Refuse the operator's choice of a directory if that would lose entries.
+
+    Return a note if the file was set aside.
+    """
     if not found.iatts.keys() >= {source, loser}:
         raise unchecked_error(afr, found.unknown) if found.unknown else fail(errno.ENOTCONN, found.gfid)
     pair = {each: found.iatts[each] for each in (source, loser)}
     if found.is_dir and is_requested:
         await _require_no_other_entries(afr, found, source, loser)
     has_data = pair[loser].is_file and pair[loser].size
-    if has_data and not await _have_equal_data(afr, pair):
+    if not has_data or await _have_equal_data(afr, pair):
+        return None
+    note = None if is_requested else await set_aside_outvoted(afr, loser, found.gfid)
+    if note is None:
         await _save(afr, loser, pair[loser])
+    return note
 
 
 async def _have_equal_data(afr: ReplicaSet, pair: Mapping[int, Iatt]) -> bool:
@@ -206,8 +227,7 @@ async def _save(afr: ReplicaSet, replica: int, iatt: Iatt, blocks: Ranges | None
     """Store one replica's data, or some blocks, as a new file. Only its owner has access, since no ACL is copied."""
     node, call, gfid = afr.children[replica], afr.replicas.own_call(), afr.seams.new_gfid()
     place = await GfidLocator().find(node, call, iatt.gfid)
-    tag = node.name + BLOCKS_TAG if blocks else node.name
-    for name in conflict_names(afr, tag, place.name):
+    for name in conflict_names(afr, node.name, place.name, BLOCKS_TAG if blocks else ""):
         loc = Loc(parent=place.parent, name=name)
         saved = await find_on(afr, call, loc)
         if saved is None:

@@ -1,4 +1,4 @@
-"""Setting aside what was added, edited or removed out of band, before a strict mirror destroys it.
+"""Setting aside what was outvoted, or added, edited or removed out of band, before a mirror destroys it.
 
 Each object gets a directory of its own below `DIRECTORY`, and is no longer part of the brick. Only the operator
 removes it from there.
@@ -6,7 +6,9 @@ removes it from there.
 
 import errno
 import os
+import re
 import time
+from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from typing import Protocol
 
@@ -25,6 +27,8 @@ log = get_logger("posix")
 
 DIRECTORY = b"volgraph.set-aside"
 COPY_BYTES = 1 << 20
+OUT_OF_BAND = "directly on the brick"
+REPLICATION_XATTRS = ("trusted.afr.", "trusted.glusterfs.", "trusted.volgraph.")
 
 
 def list_directory(disk: Disk, dir_fd: int, path: bytes) -> list[bytes]:
@@ -42,8 +46,44 @@ def copy_contents(disk: Disk, source: int, dir_fd: int, path: bytes) -> None:
         undo.callback(disk.unlink, path, dir_fd=dir_fd)
         try:
             while data := disk.pread(source, COPY_BYTES, offset):
-                offset += len(data) if data == bytes(len(data)) else disk.pwrite(target, data, offset)
+                if data == bytes(len(data)):
+                    offset = _next_data(disk, source, offset + len(data))
+                else:
+                    offset += disk.pwrite(target, data, offset)
             disk.ftruncate(target, offset)
+            disk.fsync(target)
+        finally:
+            disk.close(target)
+        undo.pop_all()
+
+
+def _next_data(disk: Disk, fd: int, offset: int) -> int:
+    """Skip a hole. Return the size of the file if it has no further data."""
+    try:
+        return disk.lseek(fd, offset, os.SEEK_DATA)
+    except OSError as error:
+        if error.errno != errno.ENXIO:
+            raise
+    return disk.fstat(fd).st_size
+
+
+def dump_xattrs(name: bytes, xattrs: Mapping[str, bytes]) -> bytes:
+    """Return a file's xattrs in the format of `getfattr --dump`, which `setfattr --restore` reads."""
+    lines = [b"# file: " + name]
+    for key, value in sorted(xattrs.items()):
+        quoted = re.sub(rb"[\\=\r\n]", lambda found: b"\\%03o" % ord(found[0]), os.fsencode(key))
+        lines.append(b"%s=0x%s" % (quoted, value.hex().encode()) if value else quoted + b'=""')
+    return b"\n".join(lines) + b"\n"
+
+
+def _write_file(disk: Disk, dir_fd: int, path: bytes, data: bytes) -> None:
+    """Create a file, and sync it. A failure leaves no new file."""
+    target, offset = disk.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=dir_fd), 0
+    with ExitStack() as undo:
+        undo.callback(disk.unlink, path, dir_fd=dir_fd)
+        try:
+            while offset < len(data):
+                offset += disk.pwrite(target, data[offset:], offset)
             disk.fsync(target)
         finally:
             disk.close(target)
@@ -88,29 +128,44 @@ class SetAside:
         if brick.metadata.apart and brick.owner.suspect and not (brick.owner.swept or brick.recent.are_swept):
             raise fail(errno.EAGAIN, "the gfid may yet be restored from a handle")
         path = os.path.join(brick.handles.path(parent) or b"", found.name)
-        self._detach(self._move(found, found.name, f"{os.fsdecode(path)!r} was added"))
+        self._detach(self._move(found, found.name, f"{os.fsdecode(path)!r} was added {OUT_OF_BAND}"))
 
     def edited(self, found: Found) -> None:
         """Move away a parked file, instead of destroying it."""
-        self._move(found, found.gfid.text.encode(), "a removed file was edited")
+        self._move(found, found.gfid.text.encode(), f"a removed file was edited {OUT_OF_BAND}")
         self.brick.clean_up(found)
 
     def nameless(self, gfid: Gfid) -> None:
         """Move away a file of which only the handle is left, if there is one. A crash also leaves such handles."""
         brick = self.brick
         if brick.owner.swept and (found := brick.find_nameless(gfid)) is not None:
-            self._move(found, gfid.text.encode(), "a file was removed")
+            self._move(found, gfid.text.encode(), f"a file was removed {OUT_OF_BAND}")
             brick.remove_leftovers(gfid)
 
     def copy(self, source: int, gfid: Gfid) -> None:
         """Save a copy of an edited file. This may run on any thread."""
+        self._copy(source, gfid, {}, f"a file was edited {OUT_OF_BAND}")
+
+    def outvoted(self, source: int, gfid: Gfid, xattrs: Mapping[str, bytes]) -> bytes:
+        """Save a copy of an outvoted file, and return its absolute path. This may run on any thread.
+
+        A block transform may need the `xattrs` to decode it. They go into a second file, since the disk may store none.
+        """
+        wanted = {name: value for name, value in xattrs.items() if not name.startswith(REPLICATION_XATTRS)}
+        return self._copy(source, gfid, wanted, "a file was outvoted by the other replicas")
+
+    def _copy(self, source: int, gfid: Gfid, xattrs: Mapping[str, bytes], event: str) -> bytes:
         disk, fd, directory = self.brick.disk, self.brick.fd, self._new_directory()
-        path = directory + b"/" + gfid.text.encode()
+        name = gfid.text.encode()
+        path = directory + b"/" + name
         with ExitStack() as undo:
             undo.callback(disk.rmdir, directory, dir_fd=fd)
             copy_contents(disk, source, fd, path)
+            undo.callback(disk.unlink, path, dir_fd=fd)
+            if xattrs:
+                _write_file(disk, fd, path + b".xattrs", dump_xattrs(name, xattrs))
             undo.pop_all()
-        self._finish(path, "a file was edited")
+        return self._finish(path, event)
 
     def _new_directory(self) -> bytes:
         disk, fd = self.brick.disk, self.brick.fd
@@ -135,13 +190,15 @@ class SetAside:
         self._finish(path, event)
         return path
 
-    def _finish(self, path: bytes, event: str) -> None:
+    def _finish(self, path: bytes, event: str) -> bytes:
+        """Count, log and sync a new entry. Return its absolute path."""
         disk, fd = self.brick.disk, self.brick.fd
         self.count += 1
-        location = os.fsdecode(os.path.join(disk.readlink(link_to(fd)), path))
-        log.warning("%s directly on the brick, and is set aside as %r", event, location)
+        location: bytes = os.path.join(disk.readlink(link_to(fd)), path)
+        log.warning("%s, and is set aside as %r", event, os.fsdecode(location))
         for directory in (os.path.dirname(path), DIRECTORY, b"."):
             sync_directory(disk, fd, directory)
+        return location
 
     def _detach(self, path: bytes) -> None:
         """Separate the volume's files from a tree that was set aside. With a name there, they would never be parked."""

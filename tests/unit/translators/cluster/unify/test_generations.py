@@ -378,7 +378,7 @@ async def test_namespace_rebuild_prefers_newer_disks(tmp_path: Path, newer: str,
     shutil.rmtree(tmp_path / "names")
     await adopt(spec())
     async with volgraph.open(spec()) as vol:
-        assert [await vol.read_bytes(name) for name in ("tax.a", "tax.from-a.a")] == [b"new", b"old"]
+        assert [await vol.read_bytes(name) for name in ("tax.a", "tax.a.from-a")] == [b"new", b"old"]
         assert await vol.read_bytes(f"{keep}/trip/x.a") == b"x"
         await vol.rmdir(inbox)
 

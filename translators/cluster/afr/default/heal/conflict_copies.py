@@ -16,7 +16,11 @@ from volgraph.translators.cluster.afr.mirror.heal.attributes import (
     creating_like,
 )
 from volgraph.translators.cluster.afr.mirror.heal.compare import PATH_MAX, own_xattrs
-from volgraph.translators.cluster.afr.mirror.heal.conflict_copies import conflict_names, record_conflict_copies
+from volgraph.translators.cluster.afr.mirror.heal.conflict_copies import (
+    conflict_names,
+    record_conflict_copies,
+    set_aside_outvoted,
+)
 from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
 from volgraph.translators.cluster.afr.mirror.listing import COPYING
 from volgraph.translators.cluster.afr.mirror.report import on_replicas
@@ -63,6 +67,16 @@ async def _renamed(healing: HealContext, child: int, name: bytes, new: bytes) ->
     old = Loc(parent=healing.gfid, name=name)
     await healing.child(child).rename(healing.call, old, Loc(parent=healing.gfid, name=new))
     return new
+
+
+async def set_aside_if_outvoted(healing: HealContext, child: int) -> bool:
+    """Set a losing copy of a file aside if the policy has counted votes, and its replica can. Return whether it was."""
+    if healing.policy.rule != "majority":
+        return False
+    note = await set_aside_outvoted(healing.afr, child, healing.gfid)
+    if note is not None:
+        healing.run.results.remarks.setdefault(healing.gfid, []).append(note)
+    return note is not None
 
 
 async def save_data_as_conflict(healing: HealContext, child: int, winners: Collection[int], rule: str) -> Gfid:

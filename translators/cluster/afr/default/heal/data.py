@@ -66,7 +66,13 @@ from .compare import (
     next_extent,
     targets,
 )
-from .conflict_copies import CANNOT_BE_KEPT, has_more_blocks, save_data_as_conflict, set_attributes
+from .conflict_copies import (
+    CANNOT_BE_KEPT,
+    has_more_blocks,
+    save_data_as_conflict,
+    set_aside_if_outvoted,
+    set_attributes,
+)
 from .context import HealBlocked, HealContext, HealDeferred
 from .databases import check_edited_file
 from .renames import protect_archived_file, require_same_name
@@ -299,7 +305,8 @@ async def _resolve_split_brain(healing: HealContext, found: Callable[[Gfid], Non
     1. All copies are identical: all of them, unless an arbiter knows of later writes.
     2. Only one has changed since the baseline: that one (see `sources_by_baseline`).
     3. They differ in another way, or no copy is complete: those that the policy chooses. Every other version is saved
-       as a conflict copy, unless the policy discards it. Raises SplitBrain if there is no policy or it cannot decide.
+       as a conflict copy, or set aside if it was outvoted, unless the policy discards it. Raises SplitBrain if there is
+       no policy or it cannot decide.
     """
     nowhere_whole = not await _select_versions(healing)
     files = {child: copy.iatt for child, copy in healing.copies.items() if child not in healing.without_version}
@@ -323,7 +330,8 @@ async def _resolve_split_brain(healing: HealContext, found: Callable[[Gfid], Non
     if not nowhere_whole:
         healing.afr.files.decided(healing.gfid, winners)
     for child in losers:
-        found(await save_data_as_conflict(healing, child, winners, healing.policy_rule))
+        if not await set_aside_if_outvoted(healing, child):
+            found(await save_data_as_conflict(healing, child, winners, healing.policy_rule))
     others = frozenset(files) - winners
     await healing.record_pre_image(PreImage.of(files[min(others or winners)]))
     return Direction(winners, others | healing.without_version)

@@ -1,8 +1,8 @@
 """Conflict copies: the versions that a heal has saved under another name, and the list of them.
 
-A conflict copy is an ordinary file and is replicated like any other. For example, `report.conflict-b-2025-12-31.odt`
-appears next to `report.odt`. The extension is kept because applications identify files by it. A part file of a table is
-named so that the table's readers skip it (see `version_of`).
+A conflict copy is an ordinary file and is replicated like any other. For example, `report.odt.conflict-b-2025-12-31`
+appears next to `report.odt`. No pattern for the extension matches it (see `with_tag`). A copy that a majority has
+outvoted is most likely damaged, so it becomes no conflict copy: its brick sets it aside.
 
 Each replica's root stores a list of the conflict copies, so that `status` can report them without walking the volume.
 A conflict copy is added before it gets its name, so that no crash leaves one unlisted. Every heal that comes across it
@@ -11,19 +11,26 @@ readers check which of the names still exist.
 """
 
 import errno
-import time
 from collections.abc import Collection, Iterable, Iterator, Sequence
 
-from volgraph.graph import ROOT_LOC, Gfid, Loc, Translator
+from volgraph.graph import ROOT_LOC, Gfid, Loc, Translator, XattropKind, host
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
-from volgraph.translators.common.cluster import BLOCK_DIRECTORY, is_conflict_copy, is_conflict_copy_of, version_of
+from volgraph.translators.common.cluster import (
+    BLOCK_DIRECTORY,
+    conflict_copy_names,
+    is_conflict_copy,
+    is_conflict_copy_of,
+)
+from volgraph.translators.common.parking import SET_ASIDE_KEY, Request
+from volgraph.translators.storage.strict_mode import BrickKind, kind_of
 
 from ..listing import entries_of
 from ..lock_types import InodeLock
 from ..locks.held import held
 from ..replica_set import ReplicaSet
 from ..superblock import EVERY, ConflictCopy
+from .decisions import Step
 
 log = get_logger("afr")
 
@@ -125,9 +132,25 @@ async def _count_on(afr: ReplicaSet, child: Translator, place: ConflictCopy) -> 
     return 1
 
 
-def conflict_names(afr: ReplicaSet, replica: str, name: bytes) -> Iterator[bytes]:
-    """Yield the names to try: `name.conflict-b-2025-12-31.jpg`, and then with -2, -3 and so on after the date."""
-    day = time.strftime("%Y-%m-%d", time.gmtime(afr.seams.clock.time_ns() // 10**9))
-    tag = f".conflict-{replica.replace('/', '-')[:64]}-{day}"
-    for number in range(1, 1000):
-        yield version_of(name, tag if number == 1 else f"{tag}-{number}")
+def conflict_names(afr: ReplicaSet, replica: str, name: bytes, suffix: str = "") -> Iterator[bytes]:
+    """Yield the names to try for a conflict copy of a replica's version."""
+    return conflict_copy_names(name, replica, afr.seams.clock.time_ns(), suffix)
+
+
+async def set_aside_outvoted(afr: ReplicaSet, replica: int, gfid: Gfid) -> str | None:
+    """Have a brick save its copy of a file outside the volume, and log that. Return a note of where it is.
+
+    Return None if the replica has no such place, as a GlusterFS brick or a pool has none. The caller must then save a
+    conflict copy.
+    """
+    node = afr.children[replica]
+    if kind_of(node) is BrickKind.OTHER:
+        return None
+    call = afr.replicas.own_call().with_xdata(Request.OUTVOTED.xdata)
+    reply = await node.xattrop(call, Loc(gfid), XattropKind.ADD_ARRAY, {})
+    location = (reply.xdata or {}).get(SET_ASIDE_KEY)
+    if not isinstance(location, bytes):  # a plugin has dropped the request or the reply
+        return None
+    note = f"the outvoted copy of {node.name} is set aside as {host.fsdecode(location)}"
+    afr.heal_log.record(Step.SET_ASIDE, Loc(gfid), [replica], (), note)
+    return note

@@ -43,13 +43,14 @@ async def test_scrub_without_a_replica_is_not_recorded_as_complete():
 
 
 @pytest.mark.parametrize("name", "abc")
-async def test_scrub_outvotes_edited_copy_and_saves_it(name):
+async def test_scrub_outvotes_edited_copy_and_sets_it_aside(name):
     async with strict_volume() as s:
         await populate(s.vol)
         await edit(s, name, b"rot")
         report = await s.vol.heal(verify=True)
         assert [(item.path, item.blamed) for item in report.items] == [("/f", (name,))]
-        assert (s.tree(name)["/f"], saved(s), await s.codes()) == (b"old", [b"rot"], {"conflict-copies"})
+        assert (s.tree(name)["/f"], saved(s), await s.codes()) == (b"old", [], {"set-aside"})
+        assert s.set_aside(name) == [b"rot"]
         await s.assert_converged()
 
 

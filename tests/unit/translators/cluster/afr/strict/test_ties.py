@@ -186,7 +186,7 @@ async def test_majority_of_current_copies_supplies_the_sink_and_repairs_the_lose
         await leave_stale(s, "de", has_copy=False)
         await on_brick(s, "a", "writev", ROTTEN, BLOCK_BYTES)
         assert (await s.vol.heal()).clean
-        assert (second_blocks(s), saved(s)) == (["good"] * 5, [GOOD + ROTTEN + b"end"])
+        assert (second_blocks(s), saved(s), s.set_aside("a")) == (["good"] * 5, [], [GOOD + ROTTEN + b"end"])
         await s.assert_converged()
 
 
