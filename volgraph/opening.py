@@ -11,10 +11,12 @@ from types import TracebackType
 from typing import NoReturn
 
 from volgraph.graph import Graph, Seams, State, Translator, all_that_is_wrong, fail, host, link
+from volgraph.graph.admin import find_all
 from volgraph.graph.graph import Origin
 from volgraph.graph.link import check, used_nodes
 from volgraph.graph.logs import get_logger, warn_lines
 from volgraph.graph.options import option_warnings
+from volgraph.graph.runtime.brick_record import BrickRecord, Formattable
 from volgraph.graph.status.diagnosis import absences, diagnose, not_up
 from volgraph.graph.status.text import lines
 from volgraph.volspec import Dialect, Params, Spec, SpecError, load, parse
@@ -330,14 +332,24 @@ def graph_of(
         return graph
     if not isinstance(source, Spec | str | bytes | os.PathLike):
         raise TypeError(f"a volume is opened from a spec, or from a translator such as Memory('a'), not {source!r:.80}")
-    spec = _spec_of(source, params, types, dialect)
+    first = _spec_of(source, params, types, dialect)
 
     def link_like_first(spec: Spec, other_top: str | None) -> Graph:
-        return link(spec, types=types, top=other_top or top, seams=seams, serve=serve)
+        graph = link(spec, types=types, top=other_top or top, seams=seams, serve=serve)
+        _attach_record(graph, first if spec.folder is None else spec)  # a reload from text keeps the file's record
+        return graph
 
-    graph = link_like_first(spec, None)
-    graph.origin = Origin(spec, _location(source, spec), partial(_read, params, types, dialect, seams), link_like_first)
+    graph, read = link_like_first(first, None), partial(_read, params, types, dialect, seams)
+    graph.origin = Origin(first, _location(source, first), read, link_like_first)
     return graph
+
+
+def _attach_record(graph: Graph, spec: Spec) -> None:
+    """Give the local bricks the record of their spec, if that is saved in a file."""
+    if bricks := find_all(graph.nodes, Formattable).values():
+        record = BrickRecord.of(spec.filename, spec.folder, [brick.directory for brick in bricks])
+        for brick in bricks:
+            brick.brick_record = record
 
 
 def _spec_of(source: StrPath | Spec, params: Params | None, types: Types | None, dialect: Dialect) -> Spec:

@@ -1,4 +1,4 @@
-"""A client's files on its own host: privacy, the runtime directory, markers that end with their process, and fsync.
+"""A client's files on its own host: privacy, the runtime and state directories, markers, and fsync.
 
 The user is always that of the operating system, whatever uid the client states to a volume.
 """
@@ -16,6 +16,7 @@ lazy import fcntl
 lazy import msvcrt
 lazy import tempfile
 
+from ..errors import fail
 from ..host import IS_LINUX, geteuid
 from ..logs import best_effort, get_logger
 
@@ -102,6 +103,28 @@ def postdate(path: Path) -> None:
         while path.is_relative_to(top):
             os.utime(path, (mtime + 1, mtime))  # with relatime, a read keeps only an atime that is after the mtime
             path = path.parent
+
+
+# --- state directory --------------------------------------------------------------------------------------------------
+
+
+def state_directory() -> Path:
+    """Return where volgraph keeps this user's state. Raise an error if the user has no home directory."""
+    for variable in "XDG_STATE_HOME", "LOCALAPPDATA":
+        if os.path.isabs(base := os.environ.get(variable, "")):
+            return Path(base, "volgraph")
+    home = Path(os.path.expanduser("~"))
+    if not home.is_absolute() or not is_own(home.stat()):  # as in a container, or under `sudo -E`
+        raise fail(errno.ENOENT, "this user has no home directory")
+    return home / ".local/state/volgraph"
+
+
+def make_directories(directory: Path) -> None:
+    """Create a private directory and its missing parents, durably."""
+    missing = [each for each in (directory, *directory.parents) if not each.exists()]
+    directory.mkdir(0o700, parents=True, exist_ok=True)
+    for each in missing:
+        sync_directory(each.parent)
 
 
 # --- markers ----------------------------------------------------------------------------------------------------------
@@ -196,6 +219,22 @@ def sync_directory(path: str | bytes | os.PathLike[str]) -> None:
             sync_file(fd)
         finally:
             os.close(fd)
+
+
+def replace_file(path: Path, contents: bytes) -> None:
+    """Create or replace a file atomically and durably. Every user who can reach it may read it."""
+    temporary = path.with_name(f".volgraph-{os.urandom(8).hex()}")
+    file = temporary.open("xb")
+    try:
+        with file:
+            file.write(contents)
+            file.flush()
+            os.fchmod(file.fileno(), 0o644)
+            sync_file(file.fileno())
+        temporary.replace(path)
+    finally:
+        temporary.unlink(missing_ok=True)
+    sync_directory(path.parent)
 
 
 @contextmanager

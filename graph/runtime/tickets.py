@@ -15,9 +15,9 @@ lazy import json
 lazy import socket
 
 from .. import host
-from ..errors import fail
 from ..logs import best_effort, get_logger, ignoring
 from . import local_files
+from .local_files import state_directory
 from .syscalls import Disk
 
 log = get_logger()
@@ -83,17 +83,6 @@ class Tickets(ABC):
 # --- files ------------------------------------------------------------------------------------------------------------
 
 
-def state_directory() -> Path:
-    """Return where volgraph keeps this user's state. Raise an error if the user has no home directory."""
-    for variable in "XDG_STATE_HOME", "LOCALAPPDATA":
-        if os.path.isabs(base := os.environ.get(variable, "")):
-            return Path(base, "volgraph")
-    home = Path(os.path.expanduser("~"))
-    if not home.is_absolute() or not local_files.is_own(home.stat()):  # as in a container, or under `sudo -E`
-        raise fail(errno.ENOENT, "this user has no home directory")
-    return home / ".local/state/volgraph"
-
-
 def _file_id(fd: int) -> str:
     if host.IS_LINUX:
         return Disk().file_id(fd)
@@ -118,8 +107,7 @@ class TicketFiles(Tickets):
 
     def issue(self, ticket: str, subject: Subject) -> None:
         directory = self._directory
-        created = [each for each in (directory, *directory.parents) if not each.exists()]
-        directory.mkdir(0o700, parents=True, exist_ok=True)
+        local_files.make_directories(directory)
         for path in _obsolete(self._subjects(), subject):
             with best_effort(log):  # on Windows, another process may be reading it
                 path.unlink()
@@ -127,8 +115,7 @@ class TicketFiles(Tickets):
             json.dump({"version": VERSION, "file": _file_id(file.fileno()), **subject._asdict()}, file)
             file.flush()
             local_files.sync_file(file.fileno())
-        for each in directory, *(each.parent for each in created):
-            local_files.sync_directory(each)
+        local_files.sync_directory(directory)
 
     def _subjects(self) -> dict[Path, Subject]:
         found = list[tuple[int, Path, Subject]]()

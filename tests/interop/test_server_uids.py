@@ -1,6 +1,7 @@
 """Three servers that run as different users are restarted in turn, and the volume heals after each outage."""
 
 import os
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -67,12 +68,15 @@ def succeeds(*words):
 )
 def test_rolling_restart_of_servers_with_different_uids(servers, flags, prefixes):
     """Root owns the directory of c, as it does a Kubernetes volume with `fsGroup`. The others have data."""
+    members = [f"127.0.0.1:{free_port()}:{os.path.abspath(name)}" for name in "abc"]
+    succeeds("init", *flags, "data.vol", *members)
     for name, owner, mode in (("a", (4100, 4100), 0o755), ("b", (4101, 4101), 0o755), ("c", (0, GROUP), 0o2775)):
+        shutil.rmtree(name)  # as on another host, the server's user formats its brick
         os.mkdir(name)
         os.chown(name, *owner)
         os.chmod(name, mode)
-    members = [f"127.0.0.1:{free_port()}:{os.path.abspath(name)}" for name in "abc"]
-    succeeds("init", *flags, "data.vol", *members)
+        words = [*prefixes[name], *VOLGRAPH, "init", "--new-disk", f"data.{name}.vol"]
+        subprocess.run(words, check=True, env={**os.environ, "HOME": "/"})
     for name, uid in (("a", 4100), ("b", 4101)):
         for path in (f"{name}/private", f"{name}/private/from-{name}"):
             os.mkdir(path, 0o700)

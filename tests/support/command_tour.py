@@ -125,8 +125,8 @@ def specs():
 
 
 def deployment():
-    text = run("init", os.path.abspath("photos.vol"), "one:/srv/a b", "localhost:/srv//b")
-    assert "mkdir -p '/srv/a b' && volgraph serve photos." in text
+    text = run("init", os.path.abspath("photos.vol"), "one:/srv/a b", "two:/srv//b")
+    assert "mkdir -p '/srv/a b' && volgraph init --resume photos." in text
     run("init --dry-run --tree --trash t.yaml one:/a one:/b two:/c two:/d")
     run("init n.vol one:/a one:/a/b", status=1)
     assert "sh out/servers/one/install.sh root@one" in run("init --deploy out d.vol one:/srv/a two:/srv/a six:/srv/a")

@@ -105,6 +105,7 @@ def _fstab(disk: Disk) -> bytes:
 # The advice must therefore name the right mount point.
 
 IF_MOVED = Remedy(f"if it has moved, correct its directory in {SPEC}")
+FINISH_INIT = Remedy.run("to finish creating the volume", "init", "--resume")
 
 _DESKTOP_MOUNT = re.compile(r"((?:/run)?/media/([^/]+)/[^/]+)(?:/|$)")
 """Matches the mount points that a desktop environment creates and removes automatically."""

@@ -5,7 +5,9 @@ import os
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from functools import partial
 
-from volgraph.graph import Graph, Translator, children_first, host
+import anyio
+
+from volgraph.graph import Graph, State, Translator, children_first, host
 from volgraph.graph.admin import (
     Checkable,
     Following,
@@ -23,7 +25,7 @@ from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.runtime.mounts import types_by_mount_point
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import Code, Remedy, refusal, remedies_of
-from volgraph.graph.status.diagnosis import quarantines, retried
+from volgraph.graph.status.diagnosis import diagnose, quarantines, retried
 from volgraph.graph.status.probe import query
 from volgraph.graph.status.problems import ExplainsRules
 from volgraph.graph.status.tree import nodes_of, with_served
@@ -32,7 +34,7 @@ from .health import on_server
 
 log = get_logger()
 
-
+SETTLE_SECONDS = 10.0
 REPEAT = Remedy("check the other disks with volgraph status, and repeat this command")
 
 
@@ -106,6 +108,7 @@ async def accept(graph: Graph, name: str, join: bool = False, anyway: bool = Tru
         refuse_site(graph.nodes, name)
         await _refuse_if_behind_server(graph, name, "accept")
         raise _unknown(name, _children(graph))
+    await _format_blank_replicas(graph, name)
     if join:
         _require_mergeable(graph.node(name))
     if not anyway:
@@ -115,6 +118,7 @@ async def accept(graph: Graph, name: str, join: bool = False, anyway: bool = Tru
             )
     for disk in find_all(children_first(graph.node(name)), LocalDisk).values():
         await disk.accept_new_disk()
+    await _settle(graph.node(name))
     report = HealReport()
     for cluster in parents:
         report.add(await cluster.accept_member(name, join))
@@ -122,6 +126,41 @@ async def accept(graph: Graph, name: str, join: bool = False, anyway: bool = Tru
         for cluster in _former_parents(graph, name):
             await cluster.forget_member(name)
     return report
+
+
+async def _format_blank_replicas(graph: Graph, name: str) -> None:
+    """Bring the blank local bricks of a replica's mirror online, where they are quarantined.
+
+    The mirror's checks must see them all, since several lost disks may have been a majority. Raise ENOTCONN if no
+    replica could fill them: they would become a new, empty mirror.
+    """
+    above = [mirror for mirror in mirrors_in(graph.nodes) if name in (node.name for node in children_first(mirror))]
+    for mirror in (each for each in above if name in (child.name for child in each.children)):
+        offline = [node for child in mirror.children if child.state is not State.UP for node in children_first(child)]
+        blank = [disk for node, disk in find_all(offline, LocalDisk).items() if _has_problem(node, Code.BLANK)]
+        if not blank:
+            continue
+        if not any(map(_has_used_replica, above)):
+            fact = f"{name} cannot be filled: no replica of {mirror.name} has its disk"
+            raise refusal(errno.ENOTCONN, fact, Remedy.run("for the next step", "status"))
+        for disk in blank:
+            await disk.accept_new_disk()
+        await _settle(mirror)
+
+
+def _has_used_replica(mirror: Translator) -> bool:
+    return any(child.state is State.UP for child in mirror.children) and not _has_problem(mirror, "uninitialized")
+
+
+def _has_problem(node: Translator, code: str) -> bool:
+    return any(problem.code == code for problem in diagnose(node))
+
+
+async def _settle(top: Translator) -> None:
+    """Wait until the clusters at and below a node have examined the disks that have just come up."""
+    with anyio.move_on_after(SETTLE_SECONDS):
+        while not all(node.settled for node in children_first(top) if node.below):
+            await top.graph.next_change()
 
 
 def _require_mergeable(replica: Translator) -> None:

@@ -1,12 +1,14 @@
 """Maintenance of pools such as `cluster/unify`: consistency checks (`Checkable`) and file migration (`Rebalancing`)."""
 
 import errno
+import os
 from collections.abc import Collection, Iterable, Mapping
 
 import attrs
 
 from volgraph.graph import Graph, State, Translator, children_first, host
 from volgraph.graph.admin import (
+    STATE_DIRECTORY,
     Checkable,
     Finding,
     Healable,
@@ -18,6 +20,7 @@ from volgraph.graph.admin import (
     mirrors_in,
 )
 from volgraph.graph.healing import HealItem, HealRequest
+from volgraph.graph.runtime.brick_record import Formattable
 from volgraph.graph.status import SPEC, Remedy, refusal
 
 from ..errors import StrPath
@@ -33,6 +36,20 @@ THROUGH_MIRROR = (
 
 def has_mirrored_pools(graph: Graph) -> bool:
     return any(find_all(children_first(mirror), Checkable) for mirror in mirrors_in(graph.nodes))
+
+
+def allow_new_namespaces(graph: Graph) -> bool:
+    """Before the start: let each pool format a namespace whose bricks are all blank. Return whether there is one."""
+    found = False
+    for pool in find_all(graph.nodes, Checkable):
+        nodes = [each for node in pool.below if node not in pool.children for each in children_first(node)]
+        bricks = find_all(nodes, Formattable).values()
+        is_local = bool(bricks) and not any(node.remote for node in nodes)
+        if is_local and not any(os.path.lexists(os.path.join(each.directory, STATE_DIRECTORY)) for each in bricks):
+            for brick in bricks:
+                brick.allow_format()
+            found = True
+    return found
 
 
 async def unknown_to_unify(graph: Graph, mirror: str, healed: Collection[HealItem]) -> list[HealItem]:

@@ -6,6 +6,7 @@ The other modules support the commands:
     parser       argument parsers with one-line errors
     common       the event loop, shared arguments, opening specs, output and hints
     heal_output  text, JSON and progress output of `heal`
+    init_format  formatting the bricks of a spec
     init_local   the checks of `init` on local directories
     init_specs   the specs that `init` writes
     new_program  templates for `new --program`

@@ -16,13 +16,14 @@ from volgraph.graph.admin import (
     STATE_DIRECTORY,
 )
 from volgraph.graph.helpers import NO_FILES
+from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.runtime.mounts import mount_point_of, types_by_mount_point
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import Remedy, refusal
 from volgraph.graph.status.text import human
 from volgraph.translators.cluster.access import ACL_KEYS, Access
 from volgraph.translators.cluster.merge import require_mergeable
-from volgraph.translators.common.mountpoints import may_create, missing_by_fstab
+from volgraph.translators.common.mountpoints import NO_TABLE, may_create, missing_by_fstab
 
 from .common import (
     at_work,
@@ -32,14 +33,20 @@ from .init_specs import (
     Member,
 )
 
+log = get_logger()
+
 ENTRIES_PER_UPDATE = 100
+PATHS_SHOWN = 20
 EDIT_SPEC = Remedy("to add a member to that volume, edit its spec")
 COMPRESSING = ("bcachefs", "btrfs", "zfs")
 """The file systems on which files may need less space than on their source."""
 
 
-def check_directory(member: Member, beside: str) -> None:
-    """Raise an error unless a directory of this machine can become a new brick. The spec is in `beside`."""
+def check_directory(member: Member, beside: str, is_unlabelled: bool) -> None:
+    """Raise an error unless a directory of this machine can become a new brick. The spec is in `beside`.
+
+    It may be an empty brick if it `is_unlabelled`: no cluster has used it, as after an init that was abandoned.
+    """
     directory, parent = os.path.realpath(member.directory), os.path.dirname(os.path.realpath(member.directory))
     if point := missing_by_fstab(Disk(), directory):
         raise refusal(errno.ENODEV, f"{point} is not mounted", Remedy("", ("mount", point)))
@@ -51,8 +58,10 @@ def check_directory(member: Member, beside: str) -> None:
         raise refusal(errno.ENOENT, f"{directory} does not exist, and its disk may not be mounted", create)
     if not os.access(place := directory if exists else parent, os.R_OK | os.W_OK | os.X_OK):
         raise refusal(errno.EACCES, f"{place} is not writable")
-    errors = list[OSError]()
-    if brick := next(_bricks_around(directory, errors.append), ""):
+    errors, nested = list[OSError](), list[str]()
+    bricks = _bricks_around(directory, errors.append, nested.append)
+    is_unused = is_unlabelled and not has_files(directory)
+    if brick := next((each for each in bricks if each != directory or not is_unused), ""):
         relation = "is" if brick == directory else "contains" if len(brick) > len(directory) else "is inside"
         fact = f"{directory} {relation} a brick of another volume"
         if brick == directory:
@@ -66,6 +75,7 @@ def check_directory(member: Member, beside: str) -> None:
             EDIT_SPEC,
             Remedy(f"to use its files in a new volume, copy them to a new directory, without {STATE_DIRECTORY}"),
         )
+    _refuse_nested(directory, nested)
     for error in errors:
         is_skipped = error.filename == os.path.join(directory, "lost+found")
         if isinstance(error, PermissionError) and not is_skipped:
@@ -73,7 +83,31 @@ def check_directory(member: Member, beside: str) -> None:
             raise refusal(errno.EACCES, f"{error.filename} is not readable", remedy)
 
 
-def _bricks_around(directory: str, on_error: Callable[[OSError], object]) -> Iterator[str]:
+def check_no_nested_mount(directory: str) -> None:
+    """Raise EXDEV if a directory contains a mount or a btrfs subvolume."""
+    nested = list[str]()
+    for _ in _walk(os.path.realpath(directory), "checking", on_nested=nested.append):
+        pass
+    _refuse_nested(directory, nested)
+
+
+def _refuse_nested(directory: str, nested: Sequence[str]) -> None:
+    if not nested:
+        return
+    paths = ", ".join(sorted(nested)[:PATHS_SHOWN])
+    if len(nested) > PATHS_SHOWN:
+        paths += f" and {len(nested) - PATHS_SHOWN:,} more"
+    raise refusal(
+        errno.EXDEV,
+        f"{directory} contains mounts or btrfs subvolumes, whose files would not be in the volume: {paths}",
+        Remedy("unmount them or move them elsewhere, and later copy their files into the volume"),
+        Remedy(f"or use a subdirectory of {directory} as the member"),
+    )
+
+
+def _bricks_around(
+    directory: str, on_error: Callable[[OSError], object], on_nested: Callable[[str], object]
+) -> Iterator[str]:
     """Yield the bricks at, above and below a directory."""
     above = directory
     while True:
@@ -82,28 +116,50 @@ def _bricks_around(directory: str, on_error: Callable[[OSError], object]) -> Ite
         if above == "/":
             break
         above = os.path.dirname(above)
-    entries = _walk(directory, "checking", on_error)
+    entries = _walk(directory, "checking", on_error, on_nested)
     yield from (os.path.dirname(each.path) for each in entries if each.name == STATE_DIRECTORY and each.is_dir())
 
 
 def _walk(
-    top: str, verb: str, on_error: Callable[[OSError], object] = lambda error: None
+    top: str,
+    verb: str,
+    on_error: Callable[[OSError], object] = lambda error: None,
+    on_nested: Callable[[str], object] = lambda path: None,
 ) -> Iterator[os.DirEntry[str]]:
-    """Yield the entries below a directory, and show their count. A brick's state directory is not entered."""
-    todo, count = [top], 0
+    """Yield the entries below a directory, and show their count. A brick's state directory is not entered.
+
+    Mounts and btrfs subvolumes are passed to `on_nested` instead.
+    """
+    todo, count, points = [top], 0, _mount_points()
     with at_work(f"{verb} {top}") as set_text:
         while todo:
             try:
-                with os.scandir(todo.pop()) as entries:
+                directory = todo.pop()
+                device = os.stat(directory).st_dev
+                with os.scandir(directory) as entries:
                     for entry in entries:
                         count += 1
                         if count % ENTRIES_PER_UPDATE == 0:
                             set_text(f"{count:,} entries")
+                        if entry.path in points or _is_on_other_device(entry, device):  # a stat of a mount may hang
+                            on_nested(entry.path)
+                            continue
                         yield entry
                         if entry.is_dir(follow_symlinks=False) and entry.name != STATE_DIRECTORY:
                             todo.append(entry.path)
             except OSError as error:
                 on_error(error)
+
+
+def _mount_points() -> set[str]:
+    with ignoring(log, *NO_TABLE):
+        return set(map(host.fsdecode, types_by_mount_point(Disk().mounts())))
+    return set()
+
+
+def _is_on_other_device(entry: os.DirEntry[str], device: int) -> bool:
+    """A subvolume is not in the mount table."""
+    return entry.is_dir(follow_symlinks=False) and entry.stat(follow_symlinks=False).st_dev != device
 
 
 def bytes_by_holders(
@@ -187,7 +243,8 @@ def no_space(name: str, needed: int, free: int) -> OSError:
 
 
 def has_files(directory: str) -> bool:
-    return os.path.isdir(directory) and not NO_FILES.issuperset(os.listdir(host.fsencode(directory)))
+    no_files = NO_FILES | {host.fsencode(STATE_DIRECTORY)}
+    return os.path.isdir(directory) and not no_files.issuperset(os.listdir(host.fsencode(directory)))
 
 
 def copy_owner_and_acls(source: str, target: str) -> None:

@@ -178,6 +178,8 @@ USER = "volgraph"
 PASSWORD_BYTES = 16
 IDLE = {"health-check-interval": "0"}
 """The options of a pool's bricks, which let idle disks spin down."""
+NO_FORMAT = frozendict({"auto-format": "off"})
+"""An option of each brick. Otherwise the bare mount points of absent disks would become a new, empty volume."""
 STRICT, BLAME = frozendict({"strict-writes": "on"}), frozendict({"strict-writes": "off"})
 NO_EXPIRY = {"keep": "36500d"}
 """For an existing trash or off-site copy. The default could remove versions that the lost spec kept."""
@@ -292,7 +294,10 @@ class Specs:
         return BLAME | {"quorum-type": "auto"} if self.mirror_options == BLAME else {}
 
     def offsite(self, child: str, target: Member | str, has_history: bool = False) -> str:
-        options = {"url": target} if isinstance(target, str) else {"target": self.attach(self.main, target)}
+        if isinstance(target, str):
+            options = {"url": target}
+        else:  # `accept` cannot format a local target, but features/follow fills no blank one without it
+            options = {"target": self.attach(self.main, target, {} if target.host else {"auto-format": "on"})}
         comment = "Copies changes off site in the background. To encrypt them, see `volgraph explain follow`."
         return self.main.add(comment, "offsite", "features/follow", options | (NO_EXPIRY if has_history else {}), child)
 
@@ -345,7 +350,7 @@ class Specs:
         directory = member.directory
         if not member.host and os.path.commonpath([directory, self._directory]) == self._directory:
             directory = re.sub(r"^~", "./~", os.path.relpath(directory, self._directory))
-        return file.add(comment, member.name, "storage/posix", {"directory": directory, **options})
+        return file.add(comment, member.name, "storage/posix", {"directory": directory, **NO_FORMAT, **options})
 
     def server_file(self, member: Member) -> SpecFile:
         path = os.path.join(os.path.dirname(self.main.path), f"{self._stem}.{member.name}.vol")

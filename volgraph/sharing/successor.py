@@ -19,11 +19,12 @@ from weakref import WeakSet
 from attrs import define, field
 
 from volgraph.graph import Graph
-from volgraph.graph.admin import STATE_DIRECTORY
+from volgraph.graph.admin import STATE_DIRECTORY, find_all
 from volgraph.graph.graph import exported_volume
 from volgraph.graph.host import IS_LINUX
 from volgraph.graph.linking.registry import installed_name
 from volgraph.graph.logs import get_logger, log_ignored
+from volgraph.graph.runtime.brick_record import BrickRecord, Formattable
 from volgraph.volspec import Problem, Spec, SpecError
 
 from ..vfs.bricks import bricks_of
@@ -59,6 +60,13 @@ class _Launch:
     def __str__(self) -> str:
         output = " ".join(self.stderr[-500:].decode(errors="replace").split())
         return f"exit status {self.status}" + (f": {output}" if output else "")
+
+
+def forbid_format_in_successor(graph: Graph) -> None:
+    """A successor's spec has no file and no brick record. Its volume has been open, so no blank directory is new."""
+    if LAUNCHED_VARIABLE in os.environ:
+        for brick in find_all(graph.nodes, Formattable).values():
+            brick.brick_record = BrickRecord()
 
 
 def detach_from_launcher() -> None:

@@ -4,6 +4,7 @@ import errno
 import os
 import re
 import shlex
+import shutil
 import signal
 import stat
 import subprocess
@@ -405,14 +406,13 @@ def follow_steps():
     """A function that starts the servers as init's output instructs, and runs its last command."""
 
     def serve_in_shell(line):
-        script = line.replace("&& volgraph serve", "&& exec volgraph serve")
+        script = line.replace("volgraph serve", "exec volgraph serve")
         server = subprocess.Popen(script, shell=True, env=shell_environment(), stdout=subprocess.PIPE, text=True)
         servers.callback(servers.enter_context(server).terminate)
         assert any(each.startswith("serving ") for each in server.stdout)
 
     def serve_in_process(line):
-        mkdir, *preparations, serve = line.split(" && ")
-        shell(mkdir, Path.cwd())
+        *preparations, serve = line.split(" && ")
         for each in preparations:
             run_printed(each)
         servers.enter_context(volgraph.open_sync(shell_words(serve)[-1]))
@@ -507,6 +507,7 @@ def test_files_on_a_server_are_merged_only_on_request(follow_steps, shape):
 def test_server_with_brick_of_another_volume_is_refused(follow_steps, options):
     fill("a")
     output = succeeds("init", *options, "m.vol", "a", *remote("b"))
+    shutil.rmtree("b")
     fill("b", {"theirs": "text"})
     succeeds("init", "other.vol", "b", "c")
 

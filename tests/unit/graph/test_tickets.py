@@ -14,7 +14,8 @@ import volgraph
 from tests.support.storage.unprivileged import run_unprivileged, user_directory
 from volgraph.graph import host
 from volgraph.graph.runtime import local_files, tickets
-from volgraph.graph.runtime.tickets import OPEN, PROCESS_TICKETS, MemoryTickets, Subject, TicketFiles, state_directory
+from volgraph.graph.runtime.local_files import state_directory
+from volgraph.graph.runtime.tickets import OPEN, PROCESS_TICKETS, MemoryTickets, Subject, TicketFiles
 from volgraph.translators import Afr, Memory, Posix
 
 PAIR = Subject(("a0", "b0"))

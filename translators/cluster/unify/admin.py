@@ -68,7 +68,9 @@ class UnifyAdmin(Diagnosable, Healable, Checkable, Membership, Rebalancing):
         if members.namespace.state is not State.UP and Code.BLANK in [each.code for each in causes(members.namespace)]:
             found.append(problems.blank_namespace(members.namespace.name))
         if members.unify.state is State.UP:
-            found += [*self._verification_errors(), *self._disk_problems(), *self._file_problems()]
+            found += [*self._verification_errors(), *self._new_disks(), *self._disk_problems(), *self._file_problems()]
+        elif members.namespace.state is State.UP:
+            found += self._new_disks()
         return found
 
     async def investigate(self) -> list[Problem]:
@@ -104,12 +106,15 @@ class UnifyAdmin(Diagnosable, Healable, Checkable, Membership, Rebalancing):
         found = [each for child in self._members.children for node in mirrors_in(child) for each in diagnose(node)]
         return [remedy for each in found if each.impact is Impact.QUARANTINED for remedy in each.remedies]
 
-    def _disk_problems(self) -> Iterator[Problem]:
-        members = self._members
-        for child in members.children:
+    def _new_disks(self) -> Iterator[Problem]:
+        for child in self._members.children:
             reasons = () if child.state is State.UP else causes(child)
             if codes := [reason.code for reason in reasons if reason.code in (Code.BLANK, Code.REPLACED)]:
                 yield problems.new_disk(codes[0], child.name)
+
+    def _disk_problems(self) -> Iterator[Problem]:
+        members = self._members
+        for child in members.children:
             if child.name in members.emptied:
                 yield problems.drained(members.name, child.name)
                 continue

@@ -78,13 +78,26 @@ async def refuse_lost_namespace(members: Members) -> None:
     call, down = members.own_call(), members.children_offline
     if await is_empty(members.namespace, call):
         for child in members.children:
-            if child in down or await is_empty(child, call):
+            if child in down or not await _has_files(members, child):
                 continue
             if await is_empty(members.namespace, call):  # another client may have created the first entry meanwhile
                 raise problems.as_error(errno.EIO, problems.lost_namespace(members.name, child.name))
         if down:
             return
     members.namespace_trusted = True
+
+
+async def _has_files(members: Members, child: Translator) -> bool:
+    """Return whether a child's root has entries, apart from mount points and subvolumes, which are never adopted."""
+    call = members.own_call()
+    if await is_empty(child, call):
+        return False
+    for entry in await entries_of(child, call, ROOT_GFID):
+        if entry.name not in NO_FILES:
+            (found,) = await fan_out((child,), Translator.lookup, call, Loc(parent=ROOT_GFID, name=entry.name))
+            if found.errno != errno.EXDEV:
+                return True
+    return False
 
 
 # --- replicas used as plain disks -------------------------------------------------------------------------------------

@@ -23,7 +23,7 @@ from volgraph.graph.status.units import UNITS_FILE
 from volgraph.text import quoted
 
 from ..common import UsageError, report
-from ..init_specs import SpecFile, operand
+from ..init_specs import NO_FORMAT, SpecFile, operand
 from . import units
 from .plan import AUTHORITY, CLIENT, Plan, bricks_in, host_name, host_of, served_by, server_stem
 lazy from .authority import Authority, new_key
@@ -124,7 +124,7 @@ class Bundle:
         self.files[f"{server_stem(host)}.pem"] = authority.for_server(host, key, days)
         for file in files:
             for brick in file.of_type("storage/posix"):
-                brick.options["auto-format"] = "off"  # or the empty mount points of all servers would be a new volume
+                brick.options.update(NO_FORMAT)  # the spec of an existing volume may lack it
             unit, bricks = _serve_unit_name(self.volume, file), [*bricks_in(file).values()]
             text = units.serve_unit(self.volume, os.path.basename(file.path), bricks, served_by(file).port)
             self.files[unit] = text.encode()

@@ -1,0 +1,156 @@
+"""The brick record of a saved spec: the directories that have been bricks of its volume.
+
+A blank directory at a recorded path is the mount point of an absent disk, or a new disk. Only the operator knows which,
+so it is not formatted. The record cannot be on the bricks, because all of them may be absent.
+
+It is the file `.NAME.bricks` beside the spec. If that cannot be written, it is in the user's state directory.
+"""
+
+import errno
+import os
+import threading
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from pathlib import Path
+lazy import hashlib
+lazy import json
+
+from .. import host
+from ..logs import get_logger, ignoring, log_ignored
+from . import local_files
+
+log = get_logger()
+
+VERSION = 1
+DIRECTORIES_MAX = 4096  # oldest are dropped first: a spec with parameters may serve any number of volumes
+BYTES_MAX = 1 << 25
+INSTALLER_PREFIX = ".formatting."
+"""Begins the name of the temporary spec with which a deployment's install.sh formats each new disk."""
+
+
+class BrickRecord:
+    """The record of one spec, as it was when the spec was linked, and with the bricks that were added since."""
+
+    def __init__(self, spec: Path | None = None, bricks: Collection[str] = ()) -> None:
+        """Read the record of the spec at an absolute path. Without a spec, every directory counts as recorded."""
+        self.is_unfinished = False
+        """Whether `volgraph init` has written the spec, and has not brought its volume into use yet."""
+        self._is_unknown = spec is None
+        """Whether a file cannot be read, is damaged, or is from a later release. It may list any directory."""
+        self._directories = dict[str, None]()
+        self._lock = threading.Lock()
+        self._base = Path() if spec is None else spec.resolve().parent
+        self._files = [] if spec is None else list(_places(spec, bricks))
+        self._load()
+
+    @classmethod
+    def of(cls, filename: str, folder: str | None, bricks: Collection[str] = ()) -> BrickRecord | None:
+        """Return the record of a `Spec` with these attributes, or None if it is not saved in a file."""
+        name = os.path.basename(filename)
+        if folder is None or name.startswith(INSTALLER_PREFIX):
+            return None
+        as_given = os.path.join(os.path.realpath(os.path.dirname(filename)), name)
+        for path in as_given, os.path.join(folder, name):  # the working directory may have changed
+            if os.path.isfile(path) and os.path.dirname(os.path.realpath(path)) == folder:
+                return cls(Path(path), bricks)
+        return None
+
+    def may_have(self, directory: str) -> bool:
+        """Return whether a directory may have been a brick of the volume. This does no I/O."""
+        return self._is_unknown or self._key(directory) in self._directories
+
+    def add(self, directory: str) -> None:
+        """Record a brick durably. Raise OSError if no place can be written."""
+        with self._lock:
+            self._load()  # another process may have added bricks
+            if not self.may_have(directory):
+                self._directories[self._key(directory)] = None
+                self._store()
+
+    def reset(self, is_unfinished: bool) -> None:
+        """Discard the record of a former spec that had the same name."""
+        self._remove()
+        self._directories.clear()
+        self._is_unknown, self.is_unfinished = False, is_unfinished
+        if is_unfinished:
+            self._store()
+
+    def finish(self) -> None:
+        """Clear `is_unfinished`. A spec without local bricks then needs no record."""
+        if self.is_unfinished and not self._is_unknown:
+            self.is_unfinished = False
+            if self._directories:
+                self._store()
+            else:
+                self._remove()
+
+    def _key(self, directory: str) -> str:
+        """A directory below that of the spec is stored as a relative path, so that the two can move together."""
+        path = Path(os.path.abspath(directory))
+        return str(path.relative_to(self._base) if path.is_relative_to(self._base) else path)
+
+    def _load(self) -> None:
+        for path in self._files:
+            try:
+                with ignoring(log, errno.ENOENT, errno.ENOTDIR, errno.ENAMETOOLONG):
+                    directories, self.is_unfinished = _read(path)
+                    self._directories |= dict.fromkeys(directories)
+            except (OSError, ValueError, RecursionError) as error:
+                log.info("the brick record %s is unreadable, so no brick formats itself: %s", path, error)
+                self._is_unknown = True
+
+    def _store(self) -> None:
+        bricks = list(self._directories)[-DIRECTORIES_MAX:]
+        stored = {"version": VERSION, "bricks": bricks, "unfinished": self.is_unfinished}
+        failure = OSError(errno.ENOENT, "this user has no state directory")
+        for path in self._files:
+            try:
+                local_files.make_directories(path.parent)
+                local_files.replace_file(path, json.dumps(stored, indent=2).encode() + b"\n")
+                return
+            except OSError as error:
+                log_ignored(log, error)
+                failure = error
+        raise failure
+
+    def _remove(self) -> None:
+        for path in filter(os.path.lexists, self._files):
+            path.unlink(missing_ok=True)
+
+
+def _places(spec: Path, bricks: Collection[str]) -> Iterator[Path]:
+    """Yield the files that may hold a record, the preferred one first."""
+    real = spec.resolve()
+    if not any(real.is_relative_to(directory) for directory in bricks):  # it would be a file of the volume
+        yield real.with_name(f".{real.name}.bricks")
+    with suppress(FileNotFoundError, PermissionError):  # the user has no home directory
+        directory = local_files.state_directory() / "specs"
+        nearest = next(each for each in (directory, *directory.parents) if os.path.exists(each))
+        if os.path.exists(os.path.join(nearest, os.curdir)):  # otherwise this user cannot search it, nor store there
+            yield directory / hashlib.sha256(host.fsencode(str(spec))).hexdigest()
+
+
+def _read(path: Path) -> tuple[list[str], bool]:
+    """Return the bricks of a record, and whether it is unfinished. Raise ValueError if it has another format."""
+    if not path.is_file():  # opening a FIFO would block
+        path.stat()
+        raise ValueError("not a regular file")
+    with path.open("rb") as file:
+        stored = json.loads(file.read(BYTES_MAX))
+    match stored:
+        case {"version": version, "bricks": list(bricks), "unfinished": bool(is_unfinished)} if version == VERSION:
+            return [str(each) for each in bricks], is_unfinished
+    raise ValueError("unknown format")
+
+
+class Formattable(ABC):
+    """A brick that can format a blank directory. Both members are used before the node starts."""
+
+    directory: str
+    brick_record: BrickRecord | None
+    """The record of the node's spec. The brick adds itself, and does not format a directory that it has."""
+
+    @abstractmethod
+    def allow_format(self) -> None:
+        """Format the directory at the start if it is blank, because the operator has asked for that."""

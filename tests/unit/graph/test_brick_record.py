@@ -1,0 +1,95 @@
+"""The file in which a saved spec records the directories that have been its bricks."""
+
+import errno
+import json
+import os
+from pathlib import Path
+
+import pytest
+
+from volgraph.graph.runtime import brick_record, local_files
+from volgraph.graph.runtime.brick_record import BrickRecord
+
+pytestmark = pytest.mark.linux
+
+
+@pytest.fixture
+def spec(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    (tmp_path / "etc").mkdir()
+    (tmp_path / "etc/m.vol").touch()
+    return tmp_path / "etc/m.vol"
+
+
+def test_stored_format(spec):
+    record = BrickRecord(spec)
+    record.add(str(spec.parent / "a"))
+    record.add("/mnt/b\udcff")
+    stored = json.loads((spec.parent / ".m.vol.bricks").read_text())
+    assert stored == {"version": 1, "bricks": ["a", "/mnt/b\udcff"], "unfinished": False}
+    assert [BrickRecord(spec).may_have(each) for each in ("/mnt/b\udcff", "/mnt/c")] == [True, False]
+
+
+def test_record_moves_with_its_spec_and_relative_bricks(spec, tmp_path):
+    BrickRecord(spec).add(str(spec.parent / "a"))
+    moved = spec.parent.rename(tmp_path / "moved")
+    assert BrickRecord(moved / "m.vol").may_have(str(moved / "a"))
+
+
+def test_symlink_to_a_spec_shares_its_record(spec, tmp_path):
+    BrickRecord(spec).add("/mnt/a")
+    (tmp_path / "current.vol").symlink_to(spec)
+    assert BrickRecord.of(str(tmp_path / "current.vol"), str(spec.parent)).may_have("/mnt/a")
+
+
+def test_addition_keeps_the_bricks_of_another_process(spec):
+    first, second = BrickRecord(spec), BrickRecord(spec)
+    first.add("/mnt/a")
+    second.add("/mnt/b")
+    assert all(map(BrickRecord(spec).may_have, ("/mnt/a", "/mnt/b")))
+
+
+def test_oldest_directories_are_dropped(spec, monkeypatch):
+    monkeypatch.setattr(brick_record, "DIRECTORIES_MAX", 2)
+    for name in "abc":
+        BrickRecord(spec).add(f"/mnt/{name}")
+    assert [BrickRecord(spec).may_have(f"/mnt/{name}") for name in "abc"] == [False, True, True]
+
+
+@pytest.mark.parametrize(
+    "text", ["", "[]", "\xff", "[" * 100_000, '{"version": 2, "bricks": [], "unfinished": false}'], ids=len
+)
+def test_unknown_record_covers_every_directory_and_is_not_overwritten(spec, text):
+    (path := spec.parent / ".m.vol.bricks").write_text(text)
+    record = BrickRecord(spec)
+    record.add("/mnt/a")
+    assert (record.may_have("/mnt/other"), path.read_text()) == (True, text)
+
+
+def test_fifo_in_place_of_the_record_does_not_block(spec):
+    os.mkfifo(spec.parent / ".m.vol.bricks")
+    assert BrickRecord(spec).may_have("/mnt/a")
+
+
+def test_read_only_directory_moves_the_record_to_the_state_directory(spec, tmp_path, monkeypatch):
+    def replace_file(path, contents, real=local_files.replace_file):
+        if path.parent == spec.parent:
+            raise OSError(errno.EROFS, "read-only")
+        real(path, contents)
+
+    monkeypatch.setattr(local_files, "replace_file", replace_file)
+    BrickRecord(spec).add("/mnt/a")
+    assert (os.listdir(spec.parent), len(os.listdir(tmp_path / "state/volgraph/specs"))) == (["m.vol"], 1)
+    assert BrickRecord(spec).may_have("/mnt/a")
+
+
+def test_record_is_not_written_into_a_brick(spec):
+    bricks = [str(spec.parent)]
+    BrickRecord(spec, bricks).add(bricks[0])
+    assert (os.listdir(spec.parent), BrickRecord(spec, bricks).may_have(bricks[0])) == (["m.vol"], True)
+
+
+def test_temporary_spec_of_an_install_script_has_no_record(spec):
+    temporary = Path(spec.parent, ".formatting.m.a.vol")
+    temporary.touch()
+    assert BrickRecord.of(str(temporary), str(spec.parent)) is None
