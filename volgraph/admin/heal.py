@@ -165,14 +165,18 @@ async def _heal(
     for healable in healables_up(graph.nodes).values():
         await healable.finish(report, verified)
     if scope is None:
-        for follower in find_all(graph.nodes, Following).values():
-            report.add(await follower.catch_up(HealRequest(verify=verify, rate=rate, progress=progress)))
+        await _catch_up_followers(graph, HealRequest(verify=verify, rate=rate, progress=progress), report)
     subtrees.add_to(report)
     report.failed += unhealable(graph)
     if verify:
         unused = [*offline_before, *_offline_children(graph), *_quarantined_children(graph)]
         report.add(HealReport(uncompared=[*rounds.uncompared, *unused]))
     return report
+
+
+async def _catch_up_followers(graph: Graph, request: HealRequest, report: HealReport) -> None:
+    for follower in find_all(graph.nodes, Following).values():
+        report.add(await follower.catch_up(request))
 
 
 def _offline_children(graph: Graph) -> list[str]:

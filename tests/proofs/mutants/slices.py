@@ -275,6 +275,15 @@ def tie(damaged, stale, has_full_record=False):
     return by_scenario(scenario)
 
 
+async def outvote_a_copy():
+    async with strict_volume() as s:
+        await s.vol.write_bytes("/f", b"good")
+        await s.afr.rest()
+        await s.bricks["a"].writev(Call(pid=-1), Fd(s.bricks["a"].image()["/f"].gfid, os.O_RDWR), b"rot!", 0)
+        await s.vol.scrub()
+        require(s.set_aside("a") == [b"rot!"], "no-lost-versions", "the outvoted copy was not set aside")
+
+
 ROT, LOST_WRITE = tie(b"rot!", b"old!"), tie(b"old!", b"old!")
 
 
@@ -340,5 +349,11 @@ SLICES = (
         "a scrub counts votes while the record of conflicts is full",
         partial(mock.patch.object, Recorded, "markers", frozenset()),
         tie(b"rot!", b"old!", has_full_record=True),
+    ),
+    Mutant(
+        "S160",
+        "an outvoted copy is overwritten without being set aside",
+        returning(conflicts, "set_aside_outvoted", "set aside"),
+        by_scenario(outvote_a_copy),
     ),
 )
