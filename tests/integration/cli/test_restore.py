@@ -63,6 +63,7 @@ def lose_disks(names):
 @on_recommended
 def test_target_takeover_needs_complete_restore_or_anyway_flag(workdir, run, mirror_kind):
     lose_disks(mirror_kind.replicas)
+    assert run("init", "--new-disk", "v.vol")[0] == 0
     (workdir / "far/docs/two").unlink()
     status, output = run("heal", "v.vol")
     assert (status, "run: volgraph restore v.vol" in output) == (1, True)
