@@ -282,6 +282,56 @@ def test_supported_overlay_layouts_keep_their_writes(lower: str) -> None:
             assert Path("merged/a/f").read_bytes() == Path("merged/b/f").read_bytes() == contents
 
 
+@contextmanager
+def overlay_of_two_file_systems() -> Iterator[ExitStack]:
+    """Yield a stack with which `mount_without_xino` mounts two tmpfs, whose inode numbers overlap, at `merged`."""
+    with file_system("lower", "tmpfs"), file_system("upper", "tmpfs"), ExitStack() as stack:
+        os.mkdir("upper/files")
+        os.mkdir("upper/work")
+        yield stack
+
+
+def mount_without_xino(stack: ExitStack) -> None:
+    options = "lowerdir=lower,upperdir=upper/files,workdir=upper/work,xino=off"
+    stack.enter_context(mounted("merged", "-t", "overlay", "-o", options, "overlay"))
+
+
+def test_overlay_without_xino_keeps_files_of_both_layers_apart() -> None:
+    files = {f"/{layer}{number}": f"{layer}{number}" for layer in ("lower", "upper") for number in range(150)}
+    with overlay_of_two_file_systems() as stack:
+        write_spec(directory="lower")
+        for path in list(files)[:150]:
+            Path(f"lower/a{path}").write_text(files[path])
+        mount_without_xino(stack)
+        for is_first in (True, False):
+            with volgraph.open_sync("merged/v.vol") as vol:
+                for path in list(files)[150:] if is_first else ():
+                    vol.write_text(path, files[path])
+                assert [{path: vol.read_text(path) for path in files} for _ in range(2)] == [files] * 2
+                assert vol.heal(verify=True).clean
+
+
+def test_file_mounted_into_an_overlay_without_xino_is_not_part_of_the_brick() -> None:
+    with overlay_of_two_file_systems() as stack:
+        mount_without_xino(stack)
+        os.mkdir("merged/a")
+        for path in ("merged/a/f", "outside"):
+            Path(path).touch()
+        stack.enter_context(mounted("merged/a/f", "--bind", "outside"))
+        with volgraph.open_sync(Posix("a", directory=os.path.abspath("merged/a"))) as vol:
+            with pytest.raises(OSError) as caught:
+                vol.stat("/f")
+            assert caught.value.errno == errno.EXDEV
+
+
+def test_sidecar_is_refused_on_an_overlay_without_stable_inode_numbers() -> None:
+    with overlay_of_two_file_systems() as stack:
+        mount_without_xino(stack)
+        status, output = command("ls", write_spec(directory="merged", metadata="sidecar") + ":/")
+        assert status != 0
+        assert "xino=on" in output
+
+
 # --- unusable entries -------------------------------------------------------------------------------------------------
 
 
@@ -335,7 +385,8 @@ def test_heal_skips_btrfs_subvolume_inside_replica() -> None:
         assert (status, Path("b/f").exists()) == (0, True), output
         assert ".snapshots is skipped on a" in output
         assert command("ls", f"{spec}:/") == (0, ".snapshots\nf\n")
-        assert command("status", "--check", spec)[0] == 0
+        status, output = command("status", "--check", spec)
+        assert (status, "btrfs subvolume" in output) == (1, True)
 
 
 def test_tree_command_continues_after_mount_point() -> None:

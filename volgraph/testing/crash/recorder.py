@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from volgraph.graph.host import IS_LINUX
-from volgraph.graph.runtime.syscalls import Disk
+from volgraph.graph.runtime.syscalls import KEEP_SIZE, Disk
 
 from .model import ROOT, Image, InitialState, Log, Snapshot
 
@@ -132,8 +132,12 @@ class RecordingDisk(Disk):
 
     def fallocate(self, fd: int, mode: int, offset: int, length: int) -> None:
         with self._change("fallocate"):
+            before = os.fstat(fd).st_size
             super().fallocate(fd, mode, offset, length)
-            self._rewritten(fd)
+            if mode & ~KEEP_SIZE:
+                self._rewritten(fd)
+            elif (size := os.fstat(fd).st_size) != before:  # a plain allocation changes no contents
+                self.log.add({("size", self._of(fd)): size})
 
     def copy_file_range(
         self, src: int, dst: int, count: int, offset_src: int | None = None, offset_dst: int | None = None

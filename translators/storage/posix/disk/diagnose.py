@@ -169,7 +169,7 @@ class ReadOnlyDisk(Disk):
 
     def _database(self, path: str) -> sqlite3.Connection:
         self._disk.close(self._disk.open(path, os.O_RDONLY))  # SQLite's error would have no errno
-        if not os.path.exists(f"{path}-wal"):
+        if not os.path.exists(f"{path}-wal") or not os.path.getsize(f"{path}-wal"):
             return _in_memory(f"{_file_uri(path)}?immutable=1")
         with tempfile.TemporaryDirectory() as scratch:
             for suffix in ("", "-wal"):

@@ -224,7 +224,12 @@ def examine(
     """
     try:
         require_in_place(disk, glusterfs_fd, directory)
-        file = disk.open(FILE_NAME, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600, dir_fd=glusterfs_fd)
+        try:
+            file = disk.open(FILE_NAME, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600, dir_fd=glusterfs_fd)
+        except OSError as error:
+            if error.errno not in _FULL or (last is not None and last.text):
+                raise
+            return disk.fstatvfs(glusterfs_fd)  # the inodes have run out before the first check
         try:
             if last is not None:
                 before, last.text = last.text, b""

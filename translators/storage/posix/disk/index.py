@@ -235,6 +235,8 @@ CHANGELOG_BYTES = 512
 ROOT_CHANGELOG_BYTES = 1024
 """The root also stores a mirror's membership and history, which grow."""
 
+_OF_TRANSLATORS = "trusted."
+"""A mirror or a pool must store such xattrs before it can remove a file."""
 _RESERVED = (AFR_PREFIX, RECORD_KEY)
 _PRE_OPS = (struct.pack(">3I", 1, 0, 0), struct.pack(">3I", 0, 0, 1))
 """What the pre-op of a data or entry change adds. Metadata changes are exempt: `removexattr` must work."""
@@ -304,9 +306,9 @@ class XattrWriter:
             self._set_others(gfid, at, values, flags)
 
     def _set_others(self, gfid: Gfid, at: Where, values: Mapping[str, bytes], flags: int = 0) -> None:
-        """Set xattrs that are not counters. On a full disk, other afr xattrs may also use the ballast."""
+        """Set xattrs that are not counters. On a full disk, those of translators may also use the ballast."""
         for key in values:
-            if key.startswith(AFR_PREFIX):
+            if key.startswith(_OF_TRANSLATORS):
                 return self.ballast.lend(partial(self.metadata.set_all, gfid, at, values, flags))
         return self.metadata.set_all(gfid, at, values, flags)
 
@@ -357,7 +359,7 @@ class XattrWriter:
 
     def remove(self, gfid: Gfid, at: Where, name: str) -> None:
         """Remove an xattr. Raises ENODATA if it does not exist."""
-        if name.startswith(AFR_PREFIX):
+        if name.startswith(_OF_TRANSLATORS):
             self.ballast.lend(partial(self.metadata.remove, gfid, at, name))
         else:
             self.metadata.remove(gfid, at, name)

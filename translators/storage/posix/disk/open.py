@@ -1,35 +1,35 @@
 """Opening a brick directory: locking, format checks, initialization and crash recovery.
 
 `open_brick` is the entry point. It checks the volume id before it creates anything. It also handles a brick that
-belongs to another user, and one that was copied from another disk.
+belongs to another user.
 """
 
 import errno
 import os
 import re
 import stat as mode_bits
-from collections import deque
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from functools import partial
 from typing import Any, NamedTuple
 lazy import sqlite3
 lazy import tempfile
 
 from volgraph.graph import ROOT_GFID, Gfid
-from volgraph.graph.logs import best_effort, get_logger, ignoring
+from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
 from volgraph.graph.net.base import name_of_user
 from volgraph.graph.runtime.markers import Markers
 from volgraph.graph.runtime.mounts import kind_of, splits_hard_links
-from volgraph.graph.runtime.syscalls import Disk
+from volgraph.graph.runtime.syscalls import Disk, is_ordinary_directory
 from volgraph.graph.status import SPEC, Code, Remedy, cause_of, refusal
 from volgraph.translators.common.mountpoints import check_mounted
-from volgraph.translators.common.parking import PARKING_GFID
 from volgraph.translators.common.protocol_number import PROTOCOL
 from volgraph.translators.storage.base import RESERVED_IN_ROOT, VOLUME_ID_KEY
 
 from . import health, records
 from .access_checks import CHOWN_CAPABILITIES, can_keep_owners, restore_modes
 from .brick import LANDFILL, LINK_REFUSED, UNLINKED, Brick
+from .copied import adopt_copied_brick, restore_hard_links
 from .create import empty_trash
 from .diagnose import LOWER_LAYER, BlankDisk, ReadOnlyDisk, check_no_nested_brick
 from .handles import NEW, STAGED, Handles, handle_name, is_directory_handle
@@ -38,8 +38,10 @@ from .lockfile import FILE_NAME as OWNER_FILE
 from .lockfile import BrickOwner
 from .metadata import GFID_KEY, InodeMetadata, reset_if_emptied, trusted_allowed
 from .parking import REPLACED
-from .paths import READ_DIRECTORY, itself, where
+from .paths import READ_DIRECTORY, exists, itself, where
 from .recovery import drop_handles_without_gfid
+from .space import FULL, Ballast
+from .spelling import Spellings, probe_spellings
 lazy from .sidecar import FILE_NAME as SIDECAR_FILE
 lazy from .sidecar import SidecarMetadata
 
@@ -161,7 +163,8 @@ def open_brick(
     - EBUSY if the brick is in use.
     - EPROTONOSUPPORT if a release with a higher protocol number has opened it.
     - EINVAL if its metadata mode conflicts with `metadata` (auto, xattr or sidecar) or is unsupported here, or if it
-      belongs to a volume other than `volume_id`.
+      belongs to a volume other than `volume_id`; or if the brick would be new and its file system is unsuitable.
+    - EUCLEAN if it was copied without hard links, and they cannot be restored.
     - ENODATA if `volume_id` is given and the directory belongs to no volume.
     - ENODEV if the brick would be new and its disk is not mounted, or is mounted at the wrong place.
     """
@@ -202,28 +205,35 @@ def _open(
         with suppress(FileExistsError):
             disk.mkdir(RESERVED_IN_ROOT, 0o700, dir_fd=root_fd)
         fd = _inside(disk, directory, root_fd, undo)
-        _check_symlinks(disk, directory, root_fd, fd)
+        _check_new_brick(disk, directory, root_fd, fd)
         if metadata != "xattr" and not _recorded_mode(disk, root_fd, fd):
             _chown_new_brick(disk, root_fd, fd)
         disk = disk_for_owner(disk, fd)
         owner = claimed or BrickOwner.take(disk, markers, fd, directory)
         undo.callback(owner.abandon)
         owner.shares = shares
-        mode = _metadata_mode(disk, directory, root_fd, fd, metadata)
-        _make_layout(disk, fd)
+        ballast = Ballast(disk, fd)
+        ballast.load()
+        lend = ballast.lend  # a brick on a full disk must open, or nothing could be removed from it
+        mode = lend(partial(_metadata_mode, disk, directory, root_fd, fd, metadata))
+        lend(partial(_make_layout, disk, fd))
         _check_layer(disk, directory, fd)
-        store = _store(disk, directory, mode)
+        store = lend(partial(_store, disk, directory, mode))
         undo.callback(store.close)
-        index = DiskIndex(disk, fd, new_gfid)
-        brick = _assemble_brick(disk, root_fd, fd, owner, store, index, links=_links_work(disk, fd))
+        index = lend(partial(DiskIndex, disk, fd, new_gfid))
+        brick = _assemble_brick(disk, directory, root_fd, fd, owner, store, index, ballast, _links_work(disk, fd))
+        undo.callback(brick.directories.close)
+        brick.spellings = _spellings(disk, fd)
         if mode == "xattr":
             _set_root_gfid(brick, directory)
+            restore_hard_links(brick, directory)
         else:
             assert isinstance(store, SidecarMetadata)
-            adopt_copied_brick(brick, store)
+            adopt_copied_brick(brick, store, directory)
         owner.begin(markers)
         _raise_protocol(disk, fd, directory)
-        _repair(brick)
+        lend(partial(_repair, brick))
+        _prepare_parking(brick)
         undo.pop_all()
         return brick
 
@@ -251,7 +261,7 @@ def _open_dry(
             fd = _inside(disk, directory, root_fd, stack)
         _check_writable(disk, root_fd, fd)
         if fd is None or not _is_initialized(disk, directory, root_fd, fd):
-            return _open_blank(BlankDisk(disk), root_fd, new_gfid)
+            return _open_blank(BlankDisk(disk), directory, root_fd, new_gfid)
         with suppress(FileNotFoundError):  # the layout is incomplete
             _check_layer(disk, directory, fd, dry_run=True)
         brick = _open_read_only(ReadOnlyDisk(disk), markers, directory, metadata, volume_id, new_gfid, claimed)
@@ -286,12 +296,12 @@ def _is_initialized(disk: Disk, directory: str, root_fd: int, fd: int) -> bool:
     return False
 
 
-def _open_blank(disk: BlankDisk, root_fd: int, new_gfid: Callable[[], Gfid]) -> Brick:
+def _open_blank(disk: BlankDisk, directory: str, root_fd: int, new_gfid: Callable[[], Gfid]) -> Brick:
     """Present a directory as the new brick that it would become. A deleted directory stands in for `.glusterfs`."""
     with tempfile.TemporaryDirectory() as empty:
         fd = disk.open(empty, READ_DIRECTORY)
     owner, index = BrickOwner(disk, -1, swept=True, reads=True), DiskIndex(disk, fd, new_gfid, read_only=True)
-    return _assemble_brick(disk, disk.dup(root_fd), fd, owner, InodeMetadata(disk), index, links=True)
+    return _assemble_brick(disk, directory, disk.dup(root_fd), fd, owner, InodeMetadata(disk), index, Ballast(disk, fd))
 
 
 def _open_read_only(
@@ -323,19 +333,33 @@ def _open_read_only(
         except FileNotFoundError:
             raise _never_a_brick(directory) from None
         undo.callback(store.close)
-        brick = _assemble_brick(
-            disk, root_fd, fd, owner, store, DiskIndex(disk, fd, new_gfid, read_only=True), links=True
-        )
+        index = DiskIndex(disk, fd, new_gfid, read_only=True)
+        brick = _assemble_brick(disk, directory, root_fd, fd, owner, store, index, Ballast(disk, fd))
+        brick.spellings = _spellings(disk, fd)
         undo.pop_all()
         return brick
 
 
 def _assemble_brick(
-    disk: Disk, root_fd: int, fd: int, owner: BrickOwner, metadata: InodeMetadata, index: DiskIndex, links: bool
+    disk: Disk,
+    directory: str,
+    root_fd: int,
+    fd: int,
+    owner: BrickOwner,
+    metadata: InodeMetadata,
+    index: DiskIndex,
+    ballast: Ballast,
+    links: bool = True,
 ) -> Brick:
     device, privileged = disk.fstat(root_fd).st_dev, os.geteuid() == 0
+    file_device = disk.fstat(owner.fd).st_dev if owner.fd >= 0 else device
+    if metadata.apart and file_device != device:  # the inode numbers of its directories change at any time
+        message = f"brick {directory} has a sidecar, which needs stable inode numbers, and its overlay has none"
+        raise refusal(errno.EINVAL, message, Remedy("mount the overlay with xino=on, or use a directory outside it"))
     sets_owners = can_keep_owners(CHOWN_CAPABILITIES) is not False
-    brick = Brick(disk, root_fd, fd, device, owner, metadata, index, links, privileged, sets_owners)
+    brick = Brick(
+        disk, root_fd, fd, device, file_device, owner, metadata, index, ballast, links, privileged, sets_owners
+    )
     with suppress(FileNotFoundError):
         brick.is_strict = _read_mode_file(disk, fd).protocol is not None
     return brick
@@ -381,53 +405,75 @@ def _inside(disk: Disk, directory: str, root_fd: int, undo: ExitStack) -> int:
     return fd
 
 
-def _check_symlinks(disk: Disk, directory: str, root_fd: int, fd: int) -> None:
-    """Raise EINVAL if the file system lacks symlinks, which directory handles need.
-
-    This runs before anything else is created there.
-    """
-    with suppress(FileNotFoundError):
-        disk.stat(handle_name(ROOT_GFID), dir_fd=fd, follow_symlinks=False)
+def _check_new_brick(disk: Disk, directory: str, root_fd: int, fd: int) -> None:
+    """Apply `_check_names` to a new brick, before anything else is created there."""
+    if exists(disk, handle_name(ROOT_GFID), fd):
         return
-    probe = b"volgraph.probe"
     try:
-        with suppress(FileExistsError):
-            disk.symlink(b"nowhere", probe, dir_fd=fd)
+        _check_names(disk, directory, fd)
+    except OSError as error:
+        if error.errno == errno.EINVAL:
+            with best_effort(log):  # fails if there are files in it
+                disk.rmdir(RESERVED_IN_ROOT, dir_fd=root_fd)
+        raise
+
+
+def _check_names(disk: Disk, directory: str, fd: int) -> None:
+    """Raise EINVAL if the file system of `fd` lacks symlinks, which directory handles need, or folds names."""
+    try:
+        spellings = probe_spellings(disk, fd, b"-%d" % os.getpid())
     except OSError as error:
         if error.errno not in NO_SYMLINKS:
             raise
-        with best_effort(log):  # fails if there are files in it
-            disk.rmdir(RESERVED_IN_ROOT, dir_fd=root_fd)
         raise _no_symlinks(disk, directory) from None
-    disk.unlink(probe, dir_fd=fd)
+    if spellings is not None:
+        ignored = "case" if spellings.folds_case else "Unicode normalization"
+        raise refusal(
+            errno.EINVAL,
+            f"brick {directory}: its file system ignores {ignored}, so different names would be one file",
+            Remedy("use a disk with ext4, XFS or Btrfs; in a container, a named volume instead of a bind mount"),
+        )
 
 
 def check_file_system(disk: Disk, directory: str) -> None:
-    """Raise EINVAL if a directory that is not a brick yet could not become one, for lack of symlinks.
+    """Raise EINVAL if a directory that is not a brick yet could not become one (see `_check_names`).
 
-    A missing directory is judged by its parent. The type of a FUSE file system does not show what it supports, so
-    unless the type is known to have symlinks, one is created and removed again. Other errors are left to `open_brick`.
+    A missing directory is judged by its parent. A symlink is created there and removed again, unless the file system
+    is known to be suitable. Other errors are left to `open_brick`.
     """
-    if kind_of(disk, directory) in WITH_SYMLINKS:
-        return
     with best_effort(log):
         disk.stat(os.path.join(os.fsencode(directory), RESERVED_IN_ROOT, handle_name(ROOT_GFID)), follow_symlinks=False)
         return
     for place in (directory, os.path.dirname(directory)):
-        probe = os.path.join(place, f".volgraph-probe-{os.getpid()}")
         try:
-            before = disk.stat(place)
-            disk.symlink("nowhere", probe)
+            if kind_of(disk, place) not in WITH_SYMLINKS or not is_ordinary_directory(place):
+                _probe_directory(disk, directory, place)
         except FileNotFoundError:
             continue
         except OSError as error:
-            if error.errno in NO_SYMLINKS:
-                raise _no_symlinks(disk, directory) from None
-        else:
-            disk.unlink(probe)
-            with best_effort(log):
-                disk.utime(place, ns=(before.st_atime_ns, before.st_mtime_ns))
+            if error.errno == errno.EINVAL:
+                raise
+            log_ignored(log, error)
         return
+
+
+def _probe_directory(disk: Disk, directory: str, place: str) -> None:
+    fd = disk.open(place, os.O_RDONLY | os.O_DIRECTORY)
+    with ExitStack() as stack:
+        stack.callback(disk.close, fd)
+        before = disk.fstat(fd)
+        try:
+            _check_names(disk, directory, fd)
+        finally:
+            with best_effort(log):
+                disk.utime(fd, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+
+def _spellings(disk: Disk, fd: int) -> Spellings | None:
+    """Probe how a brick's file system treats names. Without a write, only the folding of case can be ruled out."""
+    with ignoring(log, errno.EROFS, *FULL):
+        return probe_spellings(disk, fd)
+    return Spellings(disk, folds_case=exists(disk, LANDFILL.upper(), fd))
 
 
 def _no_symlinks(disk: Disk, directory: str) -> OSError:
@@ -620,6 +666,14 @@ def record_strict(brick: Brick, is_strict: bool) -> None:
         brick.metadata.sync()
         _write_mode_file(disk, brick.fd, _recorded_mode(disk, brick.root_fd, brick.fd) + STRICT_WORD * is_strict)
         brick.is_strict = is_strict
+        _prepare_parking(brick)
+
+
+def _prepare_parking(brick: Brick) -> None:
+    """Create the parking directory of a strict brick before a removal needs it, when the disk may be full."""
+    if brick.is_strict:
+        with ignoring(log, *FULL):
+            brick.parking.create()
 
 
 def _raise_protocol(disk: Disk, fd: int, directory: str) -> None:
@@ -805,63 +859,3 @@ def _gfid_at_end(path: bytes) -> Gfid | None:
     with suppress(ValueError):
         return Gfid.from_text(path.rpartition(b"/")[2].decode())
     return None
-
-
-# --- sidecar bricks that were copied ----------------------------------------------------------------------------------
-# The sidecar identifies objects by inode number, and a copy of the brick directory, such as one made with `cp -a`, has
-# different numbers. If the brick treated its files as new, they would lose the counters that blame other replicas, and
-# callers would read stale data. In a copied brick, the object at a recorded location is therefore taken to be the
-# recorded object.
-
-SAMPLE = 16
-"""The number of objects sampled to decide whether the brick is a copy."""
-
-
-def adopt_copied_brick(brick: Brick, sidecar: SidecarMetadata) -> None:
-    """If the brick is a copy, record each object's new inode number. Must precede any other use of the sidecar."""
-    if not _is_copy(brick, sidecar):
-        return
-    with sidecar.renumbering():
-        waiting = deque([ROOT_GFID, PARKING_GFID])
-        while waiting:
-            parent = waiting.popleft()
-            for name, kind, gfid in sidecar.earlier_in(parent):
-                with _skipping_missing():
-                    fd = brick.directory(parent)
-                    st = brick.disk.stat(name, dir_fd=fd, follow_symlinks=False)
-                    if mode_bits.S_IFMT(st.st_mode) == kind:
-                        sidecar.record(gfid, where(fd, name), st, (parent, name))
-                        brick.find_and_repair(parent, fd, name)  # replaces a copied handle with a link
-                        if kind == mode_bits.S_IFDIR:
-                            waiting.append(gfid)
-    brick.owner.swept = False  # the sweep finds the remaining objects through their handles
-
-
-@contextmanager
-def _skipping_missing() -> Iterator[None]:
-    """Skip objects that no longer exist or that this user cannot access."""
-    try:
-        yield
-    except OSError as error:
-        if error.errno not in (errno.ENOENT, errno.ESTALE, errno.ENOTDIR, errno.EACCES):
-            raise
-
-
-def _is_copy(brick: Brick, sidecar: SidecarMetadata) -> bool:
-    """Return whether most sampled objects have a different inode number than the sidecar records.
-
-    A handle is a hard link to its file, so regardless of renames its inode number differs from the record only in a
-    copy. If there are no handles, the entries of the root are compared instead.
-    """
-    moved = []
-    for gfid, number in sidecar.file_inodes(SAMPLE):
-        with _skipping_missing():
-            handle = brick.handles.stat(gfid)
-            if handle is not None:
-                moved.append(handle.st_ino != number)
-    if not moved:
-        for name, number in sidecar.root_inodes(SAMPLE):
-            with _skipping_missing():
-                st = brick.disk.stat(name, dir_fd=brick.root_fd, follow_symlinks=False)
-                moved.append(st.st_ino != number)
-    return sum(moved) * 2 > len(moved)

@@ -132,6 +132,15 @@ def is_at(disk: Disk, dir_fd: int, name: bytes, st: os.stat_result) -> bool:
     return (there.st_dev, there.st_ino) == (st.st_dev, st.st_ino)
 
 
+def exists(disk: Disk, name: bytes, dir_fd: int) -> bool:
+    """Return whether the name exists. Raises any error other than ENOENT."""
+    try:
+        disk.stat(name, dir_fd=dir_fd, follow_symlinks=False)
+    except FileNotFoundError:
+        return False
+    return True
+
+
 def is_gone(disk: Disk, dir_fd: int, name: bytes) -> bool:
     """Return whether the name is known not to exist."""
     try:

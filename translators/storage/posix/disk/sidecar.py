@@ -10,6 +10,9 @@ the rename. The row thus describes the object wherever a crash leaves it. It hol
 previous rename is synced before the next one.
 
 A change survives a process crash immediately, and a power loss after the next fsync, fsyncdir or O_SYNC write.
+
+The write-ahead log outlasts the process and keeps `LOG_BYTES` allocated. Removals then work on a full disk, even if the
+blocks that the ballast releases go to another program or to root's reserve.
 """
 
 import errno
@@ -17,12 +20,14 @@ import os
 import sqlite3
 import stat as mode_bits
 from collections.abc import Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from typing import Any, ClassVar
 
 from attrs import define, field
 
 from volgraph.graph import ROOT_GFID, Gfid, fail
+from volgraph.graph.logs import best_effort, get_logger
+from volgraph.graph.runtime.syscalls import KEEP_SIZE
 from volgraph.graph.status import Remedy, refusal
 from volgraph.translators.common.parking import PARKING_GFID
 from volgraph.translators.storage.base import is_visible_xattr
@@ -31,7 +36,10 @@ from volgraph.translators.storage.changelog import index_of
 from .metadata import InodeMetadata
 from .paths import NOWHERE, READ_DIRECTORY, Found, Place, Where
 
+log = get_logger("posix")
+
 FILE_NAME = "volgraph.sidecar"
+LOG_BYTES = 256 << 10
 NAME_MAX = 255
 VALUE_MAX = 65536
 
@@ -85,10 +93,19 @@ class SidecarMetadata(InodeMetadata):
                 self._create_schema()
                 if self.read_only:
                     self._database.execute("PRAGMA query_only = ON")
-            self._log = -1 if self.read_only else self.disk.open(f"{self.path}-wal", os.O_RDONLY)
-        except BaseException:
+            self._log = -1 if self.read_only else self.disk.open(f"{self.path}-wal", os.O_RDWR)
+        except BaseException as error:
             self._database.close()
+            if isinstance(error, OSError) and error.errno == errno.EIO and not self.read_only:
+                # SQLite reports a log that it cannot create as an I/O error. This raises the real one, such as ENOSPC.
+                self.disk.close(self.disk.open(f"{self.path}-wal", os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600))
             raise
+        if not self.read_only:
+            self._allocate_log()
+
+    def _allocate_log(self) -> None:
+        with best_effort(log):  # the disk is full, or cannot preallocate
+            self.disk.fallocate(self._log, KEEP_SIZE, 0, LOG_BYTES)
 
     def _check_writable(self) -> None:
         """Raise EACCES or EROFS if the database is not writable. SQLite would open it silently and fail later."""
@@ -172,23 +189,31 @@ class SidecarMetadata(InodeMetadata):
     def renumbering(self) -> Iterator[None]:
         """Clear the object table so that the caller can record every object again, in one transaction.
 
-        Within the context, `earlier_in` returns the previous locations.
+        Within the context, `earlier_in` and `earlier_files` return the previous rows.
         """
         with self.together():
-            self._do("CREATE TEMP TABLE earlier (parent, name, kind, gfid, PRIMARY KEY (parent, name)) WITHOUT ROWID")
-            for place in ("parent, name", "other_parent, other_name"):
-                self._do(
-                    f"INSERT OR IGNORE INTO earlier SELECT {place}, kind, gfid FROM objects"
-                    f" WHERE {place.partition(',')[0]} IS NOT NULL"
-                )
+            self._do("CREATE TEMP TABLE earlier AS SELECT parent, name, kind, gfid, 0 AS is_other FROM objects")
+            self._do(
+                "INSERT INTO earlier SELECT other_parent, other_name, kind, gfid, 1 FROM objects"
+                " WHERE other_parent IS NOT NULL"
+            )
+            self._do("CREATE INDEX temp.earlier_by_parent ON earlier (parent)")
             self._do("DELETE FROM objects")
             yield
             self._do("DROP TABLE earlier")
 
     def earlier_in(self, parent: Gfid) -> list[tuple[bytes, int, Gfid]]:
-        """Return the name, type and gfid of each object that was recorded in a directory before `renumbering`."""
-        rows = self._all("SELECT name, kind, gfid FROM earlier WHERE parent = ?", parent)
+        """Return the name, type and gfid of each object that was recorded in a directory before `renumbering`.
+
+        Current locations precede those from before a rename.
+        """
+        rows = self._all("SELECT name, kind, gfid FROM earlier WHERE parent = ? ORDER BY is_other", parent)
         return [(name, kind, Gfid(gfid)) for name, kind, gfid in rows]
+
+    def earlier_files(self) -> list[tuple[Gfid, Place]]:
+        """Return the gfid and location, before `renumbering`, of each object that is not a directory."""
+        rows = self._all("SELECT gfid, parent, name FROM earlier WHERE kind != ? AND NOT is_other", mode_bits.S_IFDIR)
+        return [(Gfid(gfid), (Gfid(parent), name)) for gfid, parent, name in rows]
 
     def gfids(self, after: Gfid, most: int) -> list[Gfid]:
         with _os_errors:
@@ -353,16 +378,35 @@ class SidecarMetadata(InodeMetadata):
             self.disk.fsync(self._log)
 
     def free_space(self) -> None:
-        """Checkpoint and truncate the write-ahead log, which otherwise grows to several megabytes."""
-        if not self.read_only and not self._database.in_transaction:
-            self._one("PRAGMA wal_checkpoint(TRUNCATE)")
+        """Checkpoint the write-ahead log, which otherwise grows to several megabytes, and cut it to `LOG_BYTES`."""
+        if self._log < 0 or self._database.in_transaction:  # read-only, or closed
+            return
+        self._one("PRAGMA wal_checkpoint(RESTART)")
+        self._one(f"PRAGMA journal_size_limit = {LOG_BYTES}")
+        try:
+            self._do(f"PRAGMA user_version = {FORMAT}")  # the limit takes effect at the next commit
+        finally:
+            self._one("PRAGMA journal_size_limit = -1")
 
     def close(self) -> None:
-        try:
-            if not self.read_only:
-                self.disk.close(self._log)
-        finally:
-            self._database.close()
+        with ExitStack() as last:
+            last.callback(self._database.close)
+            if self._log >= 0:
+                last.callback(self.disk.close, self._log)
+                with best_effort(log):  # the next start replays the log
+                    self._retire_log()
+                self._log = -1
+
+    def _retire_log(self) -> None:
+        """Checkpoint the log and keep its file. It is emptied only if its blocks can be allocated again."""
+        with _os_errors:
+            self._database.setconfig(sqlite3.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE)
+        space = self.disk.fstatvfs(self._log)
+        if space.f_bavail * space.f_frsize < LOG_BYTES:
+            self.free_space()
+        else:
+            self._one("PRAGMA wal_checkpoint(TRUNCATE)")
+            self._allocate_log()
 
     def _one(self, statement: str, *values: object) -> Any:
         with _os_errors:

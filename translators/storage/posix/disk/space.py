@@ -18,54 +18,75 @@ from volgraph.graph.options import OptionType, Share, percent, share
 from volgraph.graph.runtime.seams import Clock
 from volgraph.graph.runtime.syscalls import Disk
 
+from .paths import exists
+
 log = get_logger("posix")
 
 # --- the ballast file -------------------------------------------------------------------------------------------------
-# A heal also writes counters on its source. If that disk is too full for them, nothing can be copied from it, and a new
-# disk stays empty. A brick therefore allocates the ballast while space remains, and releases it piece by piece when a
-# counter does not fit.
+# A removal first writes counters, and so does a heal on its source. If a disk is too full for them, nothing can be
+# removed or copied from it. A brick therefore always holds some blocks and inodes, since another program may fill the
+# disk at any time, and releases them piece by piece when such a write does not fit.
 #
 # New counters may use only the first half. The rest is for clearing counters, which may also need a block but frees
 # space overall.
 
 
 FILE = b"volgraph.spare-room"
-BYTES_MAX = 64 << 20
+BYTES_MIN, BYTES_MAX = 512 << 10, 64 << 20
 SMALL_BYTES, SMALL_SHARE = 4 << 20, 50
-"""The ballast is at least 4 MiB or 1/50 of the disk, whichever is less. A sidecar needs several megabytes."""
+"""Once space is scarce, the ballast is at least 4 MiB or 1/50 of the disk, whichever is less."""
 SCARCE_SHARE = 20
-"""The ballast is allocated once free space falls below 1/20 of the disk or below four times `BYTES_MAX`."""
+"""The ballast grows beyond `BYTES_MIN` once free space falls below 1/20 of the disk or four times `BYTES_MAX`."""
 PIECES = 8
+SPARE_INODES = tuple(b"volgraph.spare-inode.1.%d" % number for number in range(8))
+"""Empty files, which are created in this order and released in reverse."""
 FULL = frozenset((errno.ENOSPC, errno.EDQUOT))
 
 
 @define(eq=False)
 class Ballast:
-    """The ballast file of one brick. `fd` is the brick's `.glusterfs` directory."""
+    """The ballast file and the spare inodes of one brick. `fd` is the brick's `.glusterfs` directory."""
 
     disk: Disk
     fd: int
-    free_temporary: Callable[[], None]
+    free_temporary: Callable[[], None] = lambda: None
     """Frees space that is only in temporary use elsewhere. That may itself need some, and raise ENOSPC."""
     held: int = field(init=False, default=0)
     """The current size of the ballast file."""
     short: bool = field(init=False, default=False)
     """Whether a write has found the disk full. Until the ballast is refilled, counters use minimal space."""
-    _wanted: int = field(init=False, default=0)
+    _capacity: int = field(init=False, default=0)
+    """The largest size that the file has had since the brick was opened."""
+    _inodes: int = field(init=False, default=0)
+    """The number of spare inodes."""
+
+    def load(self) -> None:
+        """Find what earlier owners have left. Call this with the brick's lock."""
+        with suppress(FileNotFoundError):
+            self.held = self._capacity = self.disk.stat(FILE, dir_fd=self.fd, follow_symlinks=False).st_size
+        self._inodes = len(SPARE_INODES)
+        while self._inodes and not exists(self.disk, SPARE_INODES[self._inodes - 1], self.fd):
+            self._inodes -= 1
 
     def hold(self, wanted: int, free: int, total: int) -> None:
-        """Allocate the ballast if `free` space is getting low but is still sufficient.
+        """Allocate the ballast, if `free` space is sufficient.
 
-        The target size is `wanted`, or more on a small disk. A `wanted` of 0 disables the ballast.
+        On a disk that is getting full, its size is `wanted`, or more on a small disk. A `wanted` of 0 allocates none.
         """
-        self._wanted = min(max(wanted, min(total // SMALL_SHARE, SMALL_BYTES)), BYTES_MAX) if wanted else 0
-        if free >= max(total // SCARCE_SHARE, 4 * BYTES_MAX) or not self._wanted:
+        if not wanted:
             return
+        size = min(max(wanted, min(total // SMALL_SHARE, SMALL_BYTES)), BYTES_MAX)
+        is_ample = free >= max(total // SCARCE_SHARE, 4 * BYTES_MAX)
+        if is_ample or free <= 2 * size:
+            size = min(size, BYTES_MIN)
         with best_effort(log):  # for example, the file system cannot preallocate
-            self.held = self.held or self._size()
-            if self.held < self._wanted and free > 2 * self._wanted:
-                self._resize(self._wanted)
-            self.short = self.short and self.held < self._wanted
+            if self.held < size < free // 2:
+                self._resize(size)
+            self.short = self.short and self.held < size
+        with best_effort(log):
+            for name in SPARE_INODES[self._inodes :]:
+                self.disk.close(self.disk.open(name, os.O_CREAT | os.O_WRONLY | os.O_NOFOLLOW, 0o600, dir_fd=self.fd))
+                self._inodes += 1
 
     def lend[R](self, change: Callable[[], R], is_new: bool = False) -> R:
         """Run `change`, releasing ballast and retrying while the disk is full.
@@ -104,31 +125,43 @@ class Ballast:
 
     def _give(self, is_new: bool) -> bool:
         """Release one piece of the ballast. Return False if none is available for this kind of write."""
-        least = self._wanted // 2 if is_new else 0
-        if self.held <= least:
-            return False
         try:
-            self._resize(max(self.held - max(self._wanted // PIECES, 1), least))
-            return True
+            space = self.disk.fstatvfs(self.fd)
+            lacks_inodes = space.f_files > 0 and not space.f_favail  # a file system without a limit reports none
+            return (lacks_inodes and self._give_inode(is_new)) or self._give_blocks(is_new)
         except OSError as error:
             log_ignored(log, error)
             return False
 
-    def _size(self) -> int:
+    def _give_blocks(self, is_new: bool) -> bool:
+        least = self._capacity // 2 if is_new else 0
+        if self.held <= least:
+            return False
+        self._resize(max(self.held - max(self._capacity // PIECES, 1), least))
+        return True
+
+    def _give_inode(self, is_new: bool) -> bool:
+        if self._inodes <= (len(SPARE_INODES) // 2 if is_new else 0):
+            return False
         with suppress(FileNotFoundError):
-            return self.disk.stat(FILE, dir_fd=self.fd, follow_symlinks=False).st_size
-        return 0
+            self.disk.unlink(SPARE_INODES[self._inodes - 1], dir_fd=self.fd)
+        self._inodes -= 1
+        self.disk.fsync(self.fd)
+        return True
 
     def _resize(self, size: int) -> None:
         file = self.disk.open(FILE, os.O_CREAT | os.O_WRONLY | os.O_NOFOLLOW, 0o600, dir_fd=self.fd)
         try:
             if size > self.held:
-                self.disk.fallocate(file, 0, 0, size)
+                piece = -(-size // PIECES)  # btrfs frees an extent only as a whole
+                for offset in range(0, size, piece):
+                    self.disk.fallocate(file, 0, offset, min(piece, size - offset))
             else:
                 self.disk.ftruncate(file, size)
                 self.disk.fsync(file)  # some file systems free the blocks only on a sync
         finally:
             self.held = self.disk.fstat(file).st_size  # a failed call may have allocated part of the space
+            self._capacity = max(self._capacity, self.held)
             self.disk.close(file)
 
 

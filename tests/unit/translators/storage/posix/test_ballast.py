@@ -13,7 +13,7 @@ from tests.support.storage.disk_faults import seams_with
 from tests.support.waiting import until
 from volgraph.graph import Call, Gfid, Loc, XattropKind
 from volgraph.graph.runtime.syscalls import Disk
-from volgraph.translators.storage.posix.disk.space import FILE, PIECES, Ballast
+from volgraph.translators.storage.posix.disk.space import BYTES_MIN, FILE, PIECES, SPARE_INODES, Ballast
 
 pytestmark = [pytest.mark.anyio, in_both_modes]
 
@@ -24,13 +24,14 @@ BLAME = "trusted.afr.other"
 class SmallDisk(Disk):
     """A disk of 4000 blocks. Each link uses one, as a heal index entry does when its directory must grow."""
 
-    free = 1000
+    total, free = 4000, 1000
 
     def fstatvfs(self, fd: int) -> os.statvfs_result:
-        return os.statvfs_result((BLOCK, BLOCK, 4000, self.free, self.free, 100, 100, 100, 0, 255))
+        return os.statvfs_result((BLOCK, BLOCK, self.total, self.free, self.free, 100, 100, 100, 0, 255))
 
     def fallocate(self, fd: int, mode: int, offset: int, length: int) -> None:
-        self.ftruncate(fd, length)
+        if not mode:
+            self.ftruncate(fd, max(os.fstat(fd).st_size, offset + length))
 
     def ftruncate(self, fd: int, size: int) -> None:
         self.free += (os.fstat(fd).st_size - size) // BLOCK
@@ -81,23 +82,20 @@ async def test_zeroed_counter_is_removed_on_full_disk(tmp_path: Path, mode: str)
         assert BLAME not in bench.brick.brick.metadata.counters(gfid, os.fsencode(tmp_path / "f"))
 
 
-async def test_idle_brick_allocates_ballast_when_disk_fills(tmp_path: Path, mode: str) -> None:
-    disk = SmallDisk()
-    disk.free = 4 * 10**9  # plenty of free space at startup
+async def test_ballast_is_small_until_the_disk_fills(tmp_path: Path, mode: str) -> None:
+    disk, ballast = SmallDisk(), tmp_path / ".glusterfs" / os.fsdecode(FILE)
+    disk.total = disk.free = 10**9
     async with running(tmp_path, mode, seams_with(disk), io_mode="inline", health_check_interval=0.02):
-        ballast = tmp_path / ".glusterfs" / os.fsdecode(FILE)
-        assert not ballast.exists()
-        disk.free = 1000
-        await until(ballast.exists)
+        assert ballast.stat().st_size == BYTES_MIN
+        disk.free = 10**6
+        await until(lambda: ballast.stat().st_size > BYTES_MIN)
 
 
-async def test_disk_with_ample_space_gets_no_ballast(tmp_path: Path, mode: str) -> None:
-    async with running(tmp_path, mode) as bench:
-        space = os.statvfs(tmp_path)
-        if space.f_bavail < space.f_blocks // 20:
-            pytest.skip("the disk of this machine is nearly full")
-        await bench.file(b"f", b"1")
-        assert not (tmp_path / ".glusterfs" / os.fsdecode(FILE)).exists()
+@pytest.mark.parametrize(("reserve", "is_held"), [("1%", True), ("0", False)])
+async def test_only_brick_with_a_reserve_holds_ballast(tmp_path: Path, mode: str, reserve: str, is_held: bool) -> None:
+    async with running(tmp_path, mode, reserve=reserve):
+        names = os.listdir(os.fsencode(tmp_path / ".glusterfs"))
+    assert {name in names for name in (FILE, *SPARE_INODES)} == {is_held}
 
 
 async def test_log_that_keeps_filling_the_disk_does_not_use_up_ballast(tmp_path: Path, mode: str) -> None:

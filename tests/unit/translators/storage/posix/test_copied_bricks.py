@@ -38,6 +38,7 @@ def without_links(old: Path, new: Path) -> None:
                 (target / name).mkdir(stat.S_IMODE(os.stat(path).st_mode))
             else:
                 shutil.copyfile(path, target / name)
+                os.utime(target / name, ns=(0, os.stat(path).st_mtime_ns))
 
 
 async def add_blame(bench: PosixBench, gfid: Gfid) -> Gfid:

@@ -153,8 +153,9 @@ async def test_write_during_threaded_fallocate_is_drift_unless_from_mirror(
     class Slow(Disk):
         def fallocate(self, fd: int, mode: int, offset: int, length: int) -> None:
             super().fallocate(fd, mode, offset, length)
-            changed.set()
-            proceed.wait()
+            if length == LONG:  # not the ballast
+                changed.set()
+                proceed.wait()
 
     async with mirrored(tmp_path, Slow()) as brick:
         await old_file(brick)
