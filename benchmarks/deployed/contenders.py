@@ -204,7 +204,7 @@ class Deployment(Contender):
         """Format a brick as install.sh does, through a copy of its spec that allows it."""
         brick.mkdir(exist_ok=True)
         spec = (home / f"data.{brick.name}.vol").read_text()
-        (home / "formatting.vol").write_text(re.sub(r"option auto-format .*", "", spec))
+        (home / "formatting.vol").write_text(re.sub(r"option auto-format .*", "option auto-format on", spec))
         self.volgraph("stat", "--top", brick.name, f"{home}/formatting.vol:/")
 
     def _start_units(self, homes: Sequence[Path], kind: str) -> list[Process]:

@@ -291,5 +291,5 @@ def test_pair_that_was_created_on_a_mount_point_takes_in_the_real_disk():
     assert "first move its files out of" in command("status", "m.vol").stdout
     for name in os.listdir("b"):
         os.rename(f"b/{name}", name)
-    run_printed(hinted("status", "m.vol")[-1])
+    run_printed(hinted("status", "m.vol")[0])
     assert files_in("b") == {"f": "data"}

@@ -651,8 +651,6 @@ def test_server_spec_refuses_the_mount_point_of_a_missing_disk(tmp_path):
 def test_mirror_formats_a_guarded_brick_only_when_it_is_accepted():
     fill("one", {"file": "kept"})
     succeeds("init", "--recommended", "m.vol", "one", "two", "three")
-    spec = Path("m.vol")
-    spec.write_text(spec.read_text().replace("storage/posix", "storage/posix\n option auto-format off"))
     shutil.rmtree("two")
     os.mkdir("two")
 

@@ -37,6 +37,7 @@ def mismatched(run: Runner, tmp_path: Path) -> Runner:
     for name in ("a", "b"):
         (tmp_path / name).rename(tmp_path / f"disk-{name}")
         (tmp_path / name).mkdir()
+    (tmp_path / ".m.vol.bricks").unlink()  # as with a copy of the spec
     assert run("cp", "3", "m.vol:/")[0] == 0
     (tmp_path / "a").rename(tmp_path / "mount-point-a")
     (tmp_path / "disk-a").rename(tmp_path / "a")

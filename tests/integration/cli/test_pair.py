@@ -263,6 +263,8 @@ def test_pair_of_glusterd_is_refused_with_the_option(stored):
 def test_pair_whose_server_exports_no_brick_is_refused_with_the_option():
     os.mkdir("a")
     succeeds("init", SPEC, "a", *remote("b"))
+    succeeds("init", "--new-disk", SPEC)
+    os.unlink(f".{SPEC}.bricks")  # as if the operator had written the spec
     text = Path("m.b.vol").read_text().replace("volume b\n", "volume disk\n")
     layer = volume("b", "features/trash", {}, "disk")
     Path("m.b.vol").write_text(text.replace("volume server\n", layer + "volume server\n"))

@@ -54,6 +54,7 @@ def test_adopt_reports_empty_disk_as_possibly_unmounted(run: Runner, workdir: Pa
     for name in ("a", "b", "names"):
         rmtree(workdir / name)
         (workdir / name).mkdir()
+    (workdir / ".pool.vol.bricks").unlink()
     (workdir / "b/film").write_text("")
     status, out, _ = run("adopt", "pool.vol")
     assert status == 0

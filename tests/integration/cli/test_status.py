@@ -437,6 +437,7 @@ def test_status_row_marks_only_the_quarantined_replica(run: Runner, tmp_path: Pa
     run("mkdir", "m.vol:/d")
     (tmp_path / "b").rename(tmp_path / "old")
     (tmp_path / "b").mkdir()
+    (tmp_path / ".m.vol.bricks").unlink()  # so that b is online
 
     assert ["quarantined" in row for row in tree(run("status", "m.vol")[1])] == [False, False, True, False]
 

@@ -87,7 +87,7 @@ SCENARIOS = {
     "Forget a dead disk": Scenario(OFFLINE, equal=False),
     "Restore a disk from a backup": Scenario(RESTORE, mirror=STRICT),
     "Merge two mirrors": Scenario(
-        f"mv {A} disk; mv {B} lost; mkdir {A} {B}\n{NEW}\nrm -r {A}; mv disk {A}",
+        f"mv {A} disk; mv {B} lost; mkdir {A} {B}\nvolgraph init --new-disk photos.vol\n{NEW}\nrm -r {A}; mv disk {A}",
         failing=("volgraph status photos.vol",),
     ),
     "Choose a version": Scenario(

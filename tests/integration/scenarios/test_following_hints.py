@@ -28,7 +28,6 @@ FILES = {f"dir{number % 2}/file{number}": f"contents {number}" for number in ran
 HINT = re.compile(r"^ *hint: (.*?)(?:, run(?: on \S+)?: (.*))?$", re.MULTILINE)
 FALSE_CONDITION = re.compile(r"not mounted|is back|to start the server|out of band|is found again")
 """Matches the purposes of the hints that do not apply to a disk that has died."""
-RESTART = "restart its server"
 
 
 def start_line(line, **options):
@@ -105,15 +104,12 @@ def run(line):
 def first_hint(output):
     """Return the purpose and the command of the first hint that applies and can be followed, or None."""
     hints = [(purpose, line) for purpose, line in HINT.findall(output) if not FALSE_CONDITION.search(purpose)]
-    return next(((purpose, line) for purpose, line in hints if line or RESTART in purpose), None)
+    return next(((purpose, line) for purpose, line in hints if line), None)
 
 
 def follow(site, dead, purpose, line):
     """Do what a hint says, and return the output."""
     server_spec = f"v.{dead}.vol"
-    if RESTART in purpose:
-        site.start(*site.stop(server_spec))
-        return ""
     if "stop all clients" in purpose:
         site.stop("volgraph keep")
     return run(line.replace("SPEC", server_spec) if "the server's own spec" in purpose else line)
@@ -147,6 +143,8 @@ def replace_disk(site, disk, hot):
     Path(disk).rename("dead")
     Path(disk).mkdir()
     shutil.rmtree("dead")
+    if not hot and Path(f"v.{disk}.vol").exists():  # its server would not start
+        assert command("init", "--new-disk", f"v.{disk}.vol").returncode == 0
     for line in stopped:
         site.start(line)
 

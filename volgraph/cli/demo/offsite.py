@@ -101,6 +101,7 @@ class Demo:
         for name in ("a", "b"):
             shutil.rmtree(self._workdir / name)
             (self._workdir / name).mkdir()
+        await self._volgraph("init", "--new-disk", "home.vol")
         before = _tree(self._workdir / "far/.volgraph")
         await self._volgraph("heal", "home.vol", fails=True)
         self._compare("the empty volume has changed nothing there", before, _tree(self._workdir / "far/.volgraph"))
