@@ -6,12 +6,14 @@ import os
 import subprocess
 from contextlib import ExitStack, contextmanager, suppress
 
+import anyio
 import pytest
 
 import volgraph
 from tests.support.cases import nightly_except
 from tests.support.storage.file_systems import file_system, mounted
 from tests.support.storage.unprivileged import IN_MEMORY, USER, user_directory
+from volgraph.admin import LocalAdmin
 from volgraph.imports import resolve_lazy_imports
 from volgraph.translators import Afr, Posix, Unify
 
@@ -164,6 +166,23 @@ def test_volume_that_has_filled_its_own_disks_can_be_emptied_and_used_again(kind
         with volgraph.open_sync(stack(shape, points)) as vol:
             assert_can_be_emptied(vol)
             populate(vol)
+
+
+def test_ordinary_user_can_balance_a_pool_with_one_full_disk():
+    with disks("ext4", "pool", USER.pw_uid) as points:
+        with volgraph.open_sync(stack("pool", points)) as vol:
+            for number in range(20):
+                vol.write_bytes(f"/film{number}", bytes(BIG))
+        with acting_as(0):
+            use_all_blocks(points[0])
+        before = len(os.listdir(f"{points[0]}/brick"))
+        anyio.run(balance, stack("pool", points))
+        assert len(os.listdir(f"{points[0]}/brick")) < before
+
+
+async def balance(pool):
+    async with volgraph.open(pool) as vol:
+        await LocalAdmin(vol.graph).balance()
 
 
 @pytest.mark.anyio

@@ -204,9 +204,9 @@ def _files_by_contents(
             raise _refused(brick, directory, group[0], "cannot be told apart from other files")
         files.update(matched)
     for gfid, st in handles.items():  # a file that was written between the copies of its name and its handle
-        name = unmatched.get(places[gfid])
-        if gfid not in files and name is not None and name.st.st_mode == st.st_mode:
-            files[gfid] = [unmatched.pop(name.place)]
+        changed = unmatched.get(places[gfid])
+        if gfid not in files and changed is not None and changed.st.st_mode == st.st_mode:
+            files[gfid] = [unmatched.pop(changed.place)]
     return files
 
 
