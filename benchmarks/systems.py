@@ -35,9 +35,9 @@ class ServedMirror(System):
     def __init__(self, stack: ExitStack, parent: str, checkout: Path, loop: str) -> None:
         super().__init__(stack, checkout, parent)
         members = [f"{LOOPBACK}:{free_port()}:{self.workdir / name}" for name in BRICKS]
-        self.volgraph("init", "--recommended", SPEC, *members)
         for name in BRICKS:
             (self.workdir / name).mkdir()
+        self.volgraph("init", "--recommended", SPEC, *members)
         servers = [self._spawn(*self.program, "serve", f"data.{name}.vol") for name in BRICKS]
         for server in servers:
             self.read_line(server)

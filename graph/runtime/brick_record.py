@@ -4,6 +4,7 @@ A blank directory at a recorded path is the mount point of an absent disk, or a 
 so it is not formatted. The record cannot be on the bricks, because all of them may be absent.
 
 It is the file `.NAME.bricks` beside the spec. If that cannot be written, it is in the user's state directory.
+Its lines are `HEADER`, which ends in the version, optionally `UNFINISHED`, and `brick PATH` for each directory.
 """
 
 import errno
@@ -14,7 +15,6 @@ from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
 lazy import hashlib
-lazy import json
 
 from .. import host
 from ..logs import get_logger, ignoring, log_ignored
@@ -22,7 +22,8 @@ from . import local_files
 
 log = get_logger()
 
-VERSION = 1
+HEADER = b"volgraph brick record 1"
+UNFINISHED, BRICK = b"unfinished", b"brick "
 DIRECTORIES_MAX = 4096  # oldest are dropped first: a spec with parameters may serve any number of volumes
 BYTES_MAX = 1 << 25
 INSTALLER_PREFIX = ".formatting."
@@ -38,7 +39,7 @@ class BrickRecord:
         """Whether `volgraph init` has written the spec, and has not brought its volume into use yet."""
         self._is_unknown = spec is None
         """Whether a file cannot be read, is damaged, or is from a later release. It may list any directory."""
-        self._directories = dict[str, None]()
+        self._directories = dict[bytes, None]()
         self._lock = threading.Lock()
         self._base = Path() if spec is None else spec.resolve().parent
         self._files = [] if spec is None else list(_places(spec, bricks))
@@ -85,10 +86,11 @@ class BrickRecord:
             else:
                 self._remove()
 
-    def _key(self, directory: str) -> str:
-        """A directory below that of the spec is stored as a relative path, so that the two can move together."""
+    def _key(self, directory: str) -> bytes:
+        """Return the line of a directory. One below that of the spec is relative, so that the two can move together."""
         path = Path(os.path.abspath(directory))
-        return str(path.relative_to(self._base) if path.is_relative_to(self._base) else path)
+        stored = path.relative_to(self._base) if path.is_relative_to(self._base) else path
+        return BRICK + host.fsencode(str(stored)).replace(b"\\", b"\\\\").replace(b"\n", b"\\n")
 
     def _load(self) -> None:
         for path in self._files:
@@ -96,18 +98,18 @@ class BrickRecord:
                 with ignoring(log, errno.ENOENT, errno.ENOTDIR, errno.ENAMETOOLONG):
                     directories, self.is_unfinished = _read(path)
                     self._directories |= dict.fromkeys(directories)
-            except (OSError, ValueError, RecursionError) as error:
+            except (OSError, ValueError) as error:
                 log.info("the brick record %s is unreadable, so no brick formats itself: %s", path, error)
                 self._is_unknown = True
 
     def _store(self) -> None:
         bricks = list(self._directories)[-DIRECTORIES_MAX:]
-        stored = {"version": VERSION, "bricks": bricks, "unfinished": self.is_unfinished}
+        lines = [HEADER, UNFINISHED, *bricks] if self.is_unfinished else [HEADER, *bricks]
         failure = OSError(errno.ENOENT, "this user has no state directory")
         for path in self._files:
             try:
                 local_files.make_directories(path.parent)
-                local_files.replace_file(path, json.dumps(stored, indent=2).encode() + b"\n")
+                local_files.replace_file(path, b"\n".join(lines) + b"\n")
                 return
             except OSError as error:
                 log_ignored(log, error)
@@ -131,17 +133,19 @@ def _places(spec: Path, bricks: Collection[str]) -> Iterator[Path]:
             yield directory / hashlib.sha256(host.fsencode(str(spec))).hexdigest()
 
 
-def _read(path: Path) -> tuple[list[str], bool]:
+def _read(path: Path) -> tuple[list[bytes], bool]:
     """Return the bricks of a record, and whether it is unfinished. Raise ValueError if it has another format."""
     if not path.is_file():  # opening a FIFO would block
         path.stat()
         raise ValueError("not a regular file")
     with path.open("rb") as file:
-        stored = json.loads(file.read(BYTES_MAX))
-    match stored:
-        case {"version": version, "bricks": list(bricks), "unfinished": bool(is_unfinished)} if version == VERSION:
-            return [str(each) for each in bricks], is_unfinished
-    raise ValueError("unknown format")
+        header, *lines = file.read(BYTES_MAX).split(b"\n")
+    if header != HEADER or not lines or lines.pop():
+        raise ValueError("another version, or truncated")
+    bricks = [line for line in lines if line != UNFINISHED]
+    if not all(line.startswith(BRICK) for line in bricks):
+        raise ValueError("damaged")
+    return bricks, UNFINISHED in lines
 
 
 class Formattable(ABC):

@@ -45,10 +45,10 @@ def owners_in_status():
 def test_server_that_cannot_keep_owners_is_named_and_the_remedy_works(public_path, free_tcp_port, monkeypatch):
     monkeypatch.chdir(public_path)
     os.mkdir("b")
+    os.chown("b", 65534, 65534)
     assert command("init", "v.vol", "a", f"127.0.0.1:{free_tcp_port}:{public_path}/b").returncode == 0
     (spec,) = set(Path().glob("*.vol")) - {Path("v.vol")}
-    for path in (spec, "b"):
-        os.chown(path, 65534, 65534)
+    os.chown(spec, 65534, 65534)
 
     with serving(spec, *NOBODY, *READS_PYTHON):
         done = command("init", "--resume", "v.vol")

@@ -22,6 +22,7 @@ from volgraph.graph.errors import errno_of
 from volgraph.graph.graph import sites_of, written_children, written_nodes
 from volgraph.graph.healing import HealReport
 from volgraph.graph.logs import get_logger, log_ignored
+from volgraph.graph.runtime.brick_record import Formattable
 from volgraph.graph.runtime.mounts import types_by_mount_point
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import Code, Remedy, refusal, remedies_of
@@ -140,7 +141,7 @@ async def _format_blank_replicas(graph: Graph, name: str) -> None:
         blank = [disk for node, disk in find_all(offline, LocalDisk).items() if _has_problem(node, Code.BLANK)]
         if not blank:
             continue
-        if not any(map(_has_used_replica, above)):
+        if not (any(map(_has_used_replica, above)) or _is_being_created(mirror)):
             fact = f"{name} cannot be filled: no replica of {mirror.name} has its disk"
             raise refusal(errno.ENOTCONN, fact, Remedy.run("for the next step", "status"))
         for disk in blank:
@@ -150,6 +151,16 @@ async def _format_blank_replicas(graph: Graph, name: str) -> None:
 
 def _has_used_replica(mirror: Translator) -> bool:
     return any(child.state is State.UP for child in mirror.children) and not _has_problem(mirror, "uninitialized")
+
+
+def _is_being_created(mirror: Translator) -> bool:
+    """Return whether the spec has used all online bricks of a mirror and no other, as when a disk gets a second one."""
+    bricks = find_all(children_first(mirror), Formattable)
+    is_online = [node.state is State.UP for node in bricks]
+    is_recorded = [
+        each.brick_record is not None and each.brick_record.may_have(each.directory) for each in bricks.values()
+    ]
+    return any(is_online) and is_online == is_recorded
 
 
 def _has_problem(node: Translator, code: str) -> bool:

@@ -3,16 +3,18 @@
 import errno
 import os
 import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
 
 import volgraph
-from tests.support.commands import command, run_printed
+from tests.support.commands import VOLGRAPH, command, run_printed
 from tests.support.gluster.volfiles import volume
 from tests.support.init import FILES, files_in, fill, remote, serving, snapshot, succeeds
 from tests.support.status import printed_commands
-from tests.support.waiting import wait_until
+from tests.support.waiting import HANG_SECONDS, wait_until
+from volgraph.sharing.successor import LAUNCHED_VARIABLE
 from volgraph.translators import Afr, Posix
 
 NEW_DISK = "volgraph init --new-disk m.vol"
@@ -141,6 +143,19 @@ def test_accept_formats_all_disks_of_a_mirror_in_a_pool():
     succeeds("status", "--check", "m.vol")
 
 
+def test_accept_formats_the_second_disk_of_a_new_mirror_in_a_pool():
+    succeeds("init", "--pool", "m.vol", "a")
+    os.mkdir("b")
+    added = volume("b", "storage/posix", {"directory": "b", "auto-format": "off"}) + volume(
+        "both", "cluster/afr", {}, *"ab"
+    )
+    text = Path("m.vol").read_text().replace("subvolumes a", "subvolumes both")
+    Path("m.vol").write_text(text.replace("volume pool", f"{added}volume pool"))
+    assert "volgraph accept m.vol b" in hinted("status", "m.vol")
+    command("accept", "m.vol", "b")
+    assert os.path.isdir("b/.glusterfs")
+
+
 @both_authors
 def test_adopt_rebuilds_a_blank_namespace(author):
     unmount(create("pool", author)[-1])
@@ -213,6 +228,15 @@ def test_reload_formats_no_mount_point():
     with volgraph.open_sync("m.vol", reloadable=True) as vol:
         Path("m.vol").write_text(Path("m.vol").read_text().replace("cluster/afr", "cluster/afr\noption quorum-wait 1"))
         vol.reconfigure()
+    mount("c")
+
+
+def test_successor_formats_no_mount_point():
+    create("mirror", "operator")
+    unmount("c")
+    words = [*VOLGRAPH, "keep", "--until-idle", "0.1", "-"]
+    environment = {**os.environ, LAUNCHED_VARIABLE: "1"}
+    subprocess.run(words, input=Path("m.vol").read_bytes(), env=environment, check=True, timeout=HANG_SECONDS)
     mount("c")
 
 

@@ -217,6 +217,7 @@ def test_hint_names_spec_with_its_options(
     assert run("mkdir", "m.vol:/d")[0] == 0
     (mirror_directory / "b").rename(mirror_directory / "unplugged")
     (mirror_directory / "b").mkdir()
+    (mirror_directory / ".m.vol.bricks").unlink()  # so that b is quarantined
 
     _, output, _ = run(*words.split())
 

@@ -338,8 +338,8 @@ def test_until_healthy_scrubs_suspect_brick(local_spec, tmp_path):
 def test_until_healthy_does_not_fill_blank_disk(local_spec, tmp_path):
     shutil.rmtree(tmp_path / "b")
     (tmp_path / "b").mkdir()
-    assert ("blank", "b") in outstanding(local_spec)
-    assert not (tmp_path / "b/file").exists()
+    assert ("offline", "b") in outstanding(local_spec)
+    assert not any((tmp_path / "b").iterdir())
 
 
 def test_probe_that_times_out_does_not_count_as_healthy(local_spec, monkeypatch):

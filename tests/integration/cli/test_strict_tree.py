@@ -99,9 +99,8 @@ def test_printed_commands_run_a_tree_that_survives_a_leaf_or_a_site():
     with ExitStack() as stack:
         servers = {}
         for line in starts:
-            directory, spec = (shell_words(part)[-1] for part in line.split(" && "))
-            os.makedirs(directory, exist_ok=True)
-            servers[Path(directory).name] = server = stack.enter_context(ExitStack())
+            spec = shell_words(line)[-1]
+            servers[spec.split(".")[1]] = server = stack.enter_context(ExitStack())
             server.enter_context(volgraph.open_sync(spec))
         for _ in range(2):
             run_printed(finish)
@@ -130,7 +129,6 @@ def test_flat_mirror_becomes_a_tree_beside_a_writer(sites):
     ports = {leaf: member.split(":")[1] for leaf, member in zip(LEAVES, members, strict=True)}
     succeeds("init", "data.vol", *(each.replace("127.0.0.1", "localhost") for each in members))
     for leaf in LEAVES:
-        os.mkdir(leaf)
         password = volgraph.load("data.vol").volumes[leaf].option_map["password"]
         for spec in ("data.vol", f"data.{leaf}.vol"):
             edit(Path(spec), password, f"{leaf.upper()}-PASSWORD")
@@ -183,7 +181,6 @@ def test_leaves_are_forgotten_and_accepted_through_a_relay():
         west2 = stack.enter_context(ExitStack())
         west2.enter_context(serving("west2"))
         for site in "east1", "west1":
-            os.mkdir(site)
             stack.enter_context(service("serve", f"m.{site}.vol", cwd="."))
         succeeds("init", "--resume", "m.vol")
         volume = stack.enter_context(volgraph.open_sync("m.vol", reloadable=True))
@@ -206,6 +203,8 @@ def test_leaves_are_forgotten_and_accepted_through_a_relay():
 
             for spec, text in with_west2.items():
                 Path(spec.name.replace("west2", "west3")).write_text(text.replace("west2", "west3"))
+            os.mkdir("west3")
+            succeeds("init", "--resume", "m.west3.vol")
             stack.enter_context(serving("west3"))
             succeeds("reload", "m.west1.vol")
             assert "another client" in command("accept", "m.vol", "west3").stderr

@@ -433,7 +433,7 @@ def test_accept_and_resolve_work_while_namespace_is_lost(
         vol.rename("/z", "/y")
     subprocess.run("rm -r a n && mv backup a && mkdir n", shell=True, check=True)
 
-    assert "volgraph accept" in run("adopt", "p.vol")[1]  # it has formatted the namespace, but cannot fill it yet
+    assert run("adopt", "p.vol")[0] == 1  # it has formatted the namespace, but cannot fill it yet
     output = run("status", "p.vol")[1]
     assert output.index("volgraph accept") < output.index("volgraph adopt")
     assert "came back    /removed  from a" in run("accept", "p.vol", "a")[1]

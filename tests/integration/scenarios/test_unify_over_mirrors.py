@@ -340,6 +340,7 @@ def test_hinted_accept_repairs_mirror_initialized_without_its_disk(run: Run) -> 
     put(a_txt=b"a")
     write_spec(single="second", more=volume("second", "cluster/afr", BLAME_PAIR, "black", "white"))
     os.system("mv black black.offline; mkdir black")
+    run("init", "--new-disk", "home.vol", "black")
     run("heal", "--info", "home.vol")
     os.system("rm -r black; mv black.offline black")
 

@@ -46,6 +46,8 @@ def replace_disks(directory):
     for name in "ab":
         shutil.rmtree(directory / name)
         (directory / name).mkdir()
+    for record in directory.glob(".*.bricks"):  # as on a new machine
+        record.unlink()
 
 
 @pytest.mark.parametrize("version", soak_except(since(THIRD), ci=[THIRD], nightly=[LAST]))

@@ -76,6 +76,7 @@ class ServerProcess:
         """Start the server, and wait until it listens."""
         spec = self.workdir / f"{self.name}.vol"
         spec.write_text(self.spec.replace("{port}", str(self.port)))
+        spec.with_name(f".{spec.name}.bricks").unlink(missing_ok=True)  # so that it formats a new disk
         with (self.workdir / f"{self.name}.log").open("ab") as log:
             command = [sys.executable, "-m", "volgraph", "serve", str(spec)]
             self.process = start_python(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log)

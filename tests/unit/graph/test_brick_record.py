@@ -1,7 +1,6 @@
 """The file in which a saved spec records the directories that have been its bricks."""
 
 import errno
-import json
 import os
 from pathlib import Path
 
@@ -24,10 +23,10 @@ def spec(tmp_path, monkeypatch):
 def test_stored_format(spec):
     record = BrickRecord(spec)
     record.add(str(spec.parent / "a"))
-    record.add("/mnt/b\udcff")
-    stored = json.loads((spec.parent / ".m.vol.bricks").read_text())
-    assert stored == {"version": 1, "bricks": ["a", "/mnt/b\udcff"], "unfinished": False}
-    assert [BrickRecord(spec).may_have(each) for each in ("/mnt/b\udcff", "/mnt/c")] == [True, False]
+    record.add("/mnt/b\udcff\n")
+    assert (spec.parent / ".m.vol.bricks").read_bytes() == b"volgraph brick record 1\nbrick a\nbrick /mnt/b\xff\\n\n"
+    others = "/mnt/b\udcff\\n", "/mnt/c"
+    assert [BrickRecord(spec).may_have(each) for each in ("/mnt/b\udcff\n", *others)] == [True, False, False]
 
 
 def test_record_moves_with_its_spec_and_relative_bricks(spec, tmp_path):
@@ -57,7 +56,7 @@ def test_oldest_directories_are_dropped(spec, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "text", ["", "[]", "\xff", "[" * 100_000, '{"version": 2, "bricks": [], "unfinished": false}'], ids=len
+    "text", ["", "volgraph brick record 2\n", "volgraph brick record 1\nbrick /m", "volgraph brick record 1\nx\n"]
 )
 def test_unknown_record_covers_every_directory_and_is_not_overwritten(spec, text):
     (path := spec.parent / ".m.vol.bricks").write_text(text)

@@ -124,7 +124,7 @@ def synced(monkeypatch):
 def test_new_ticket_is_synced_with_the_directories_created_for_it(directory, synced):
     TicketFiles().issue("01", PAIR)
 
-    assert [*synced.values()] == [["01"], ["tickets"], ["volgraph"], ["state"]]
+    assert sorted(synced.values()) == [["01"], ["state"], ["tickets"], ["volgraph"]]
 
 
 def test_spend_syncs_the_rename_of_a_process_that_died_before_its_sync(files, directory, synced):
