@@ -12,6 +12,7 @@ from functools import cache
 from typing import Any, ClassVar
 lazy import ctypes
 lazy import sqlite3
+lazy import uuid
 
 from ..host import IS_LINUX
 
@@ -58,14 +59,17 @@ def copy_file_range(
     return copied
 
 
+_BTRFS_MAGIC, _TMPFS_MAGIC = 0x9123683E, 0x01021994
+
+
 def is_ordinary_directory(path: str) -> bool:
     """Return whether a directory is on one of Linux's own file systems, without `casefold`. False if unknown."""
-    ext4, xfs, btrfs, f2fs, tmpfs, overlay = 0xEF53, 0x58465342, 0x9123683E, 0xF2F52010, 0x01021994, 0x794C7630
+    ext4, xfs, f2fs, overlay = 0xEF53, 0x58465342, 0xF2F52010, 0x794C7630
     fs_ioc_getflags, fs_casefold_fl = 0x80006601 | struct.calcsize("l") << 16, 0x40000000
     call, result = _function("statfs64", "statfs"), ctypes.create_string_buffer(256)
     if call is None or call(os.fsencode(path), result):
         return False
-    if struct.unpack_from("L", result)[0] not in (ext4, xfs, btrfs, f2fs, tmpfs, overlay):
+    if struct.unpack_from("L", result)[0] not in (ext4, xfs, _BTRFS_MAGIC, f2fs, _TMPFS_MAGIC, overlay):
         return False
     try:
         fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
@@ -75,6 +79,21 @@ def is_ordinary_directory(path: str) -> bool:
             os.close(fd)
     except OSError:
         return False
+
+
+def _anonymous_mounting_id(fd: int) -> str:
+    """Like `Disk.mounting_id`, for a file system whose device number is not that of a block device."""
+    btrfs_ioc_fs_info = 0x8400941F
+    call, result = _function("fstatfs64", "fstatfs"), ctypes.create_string_buffer(256)
+    if call is None or call(fd, result):
+        return ""
+    (magic,) = struct.unpack_from("L", result)
+    if magic == _TMPFS_MAGIC:  # its files do not outlast the mount
+        return "tmpfs"
+    if magic == _BTRFS_MAGIC:
+        fsid = uuid.UUID(bytes=fcntl.ioctl(fd, btrfs_ioc_fs_info, bytes(1024))[16:32])
+        return str(os.stat(f"/sys/fs/btrfs/{fsid}").st_ino)
+    return ""
 
 
 def birth_time_ns(fd: int) -> int:
@@ -196,16 +215,17 @@ class Disk:
         return sqlite3.connect(path, isolation_level=None)
 
     def mounting_id(self, fd: int) -> str:
-        """Return an ID that changes when the disk of `fd` is reattached, and on every mount of ext4, XFS or F2FS.
+        """Return an ID that changes whenever the file system of `fd` is mounted again, or its disk is reattached.
 
-        Return "" if the kernel provides none, as for btrfs and tmpfs.
+        Return "" if the kernel provides none, as for ZFS, overlays and FUSE.
         """
         try:
             device = os.fstat(fd).st_dev
-            disk = f"/sys/dev/block/{os.major(device)}:{os.minor(device)}"
-            name = os.path.basename(os.readlink(disk))
+            if not os.major(device):
+                return _anonymous_mounting_id(fd)
+            name = os.path.basename(os.readlink(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}"))
             mounted = [path for kind in ("ext4", "xfs", "f2fs") if os.path.exists(path := f"/sys/fs/{kind}/{name}")]
-            return str(os.stat([*mounted, disk][0]).st_ino)  # each new sysfs directory gets a new inode number
+            return str(os.stat(mounted[0]).st_ino) if mounted else ""  # each new sysfs directory has a new number
         except OSError:
             return ""
 

@@ -22,7 +22,7 @@ from volgraph.volspec.reading import SCHEME
 
 from ..admin import admin_of, without_self_heal
 from ..admin.dry_run import as_dry_run
-from ..admin.health import Health, is_tiered, judge
+from ..admin.health import Health, judge
 from ..opening import entered
 from .common import describe, linked, report, run, spec_options_of
 
@@ -42,17 +42,6 @@ def obstacles(health: Health) -> list[Problem]:
     return [each for each in health.findings if each.impact is not Impact.NOTICE or each.code in BLOCKING_NOTICES]
 
 
-def needs_scrub(tree: NodeStatus, has_healed: bool) -> bool:
-    """Return whether only a scrub ends the suspect state of a brick.
-
-    A heal suffices for one that has advised a scrub instead, unless a mirror above its own has to compare everything.
-    """
-    suspects = [node for node in with_served(tree) if node.has(Code.SUSPECT)]
-    have_marks = all(any(each.has(Code.UNSCRUBBED) for each in with_served(node)) for node in suspects)
-    is_left_to_upper_mirror = has_healed and any(map(is_tiered, with_served(tree)))
-    return bool(suspects) and (not have_marks or is_left_to_upper_mirror)
-
-
 def stop_warnings(tree: NodeStatus, where: str = "") -> Iterator[str]:
     """Yield a warning for each replica that may not stop although the volume is healthy, also behind servers."""
     for node in nodes_of(tree):
@@ -62,8 +51,6 @@ def stop_warnings(tree: NodeStatus, where: str = "") -> Iterator[str]:
             if child.name in (node.required or ()):
                 replica = f"{child.name} ({server})" if (server := below_filters(child).server) else child.name
                 yield f"do not stop replica {replica}: {node.name}{where} would lose its quorum or access to files"
-        if node.has(Code.UNSCRUBBED):
-            yield f"{node.name}{where} has lost power; if it was reverted to a snapshot, scrub before you stop a server"
         if node.behind is not None:
             yield from stop_warnings(node.behind, f" at the server of {node.name}")
 
@@ -147,7 +134,9 @@ class HealthWait:
             async with entered(own, self._connect_seconds, brief=True) as graph:
                 health = judge(await admin_of(graph).status(), self._spec)
                 self._outstanding, self._warnings = obstacles(health), list(stop_warnings(health.tree))
-                self._needs_scrub = needs_scrub(health.tree, self._has_healed)
+                # A heal suffices for a strict mirror. Under the blame rules, only a scrub ends the suspect state.
+                has_suspect = any(node.has(Code.SUSPECT) for node in with_served(health.tree))
+                self._needs_scrub = has_suspect and self._has_healed
         except OSError as error:
             self._outstanding = [Problem(Code.UNCHECKED, self._spec.name, describe(error), (*remedies_of(error),))]
             return False
@@ -163,7 +152,8 @@ class HealthWait:
         except OSError as error:
             self._heal_failures = [self._problem(f"the last heal failed: {describe(error)}")]
             return HealReport()
-        self._healed, self._has_healed = self._healed + len(result.healed), True
+        self._healed += len(result.healed)
+        self._has_healed = not result.pending
         self._heal_failures = [
             self._problem(f"cannot heal {host.fsdecode(item.path or item.gfid.text)}: {item.reason}")
             for item in result.failed[:FAILURES_SHOWN]

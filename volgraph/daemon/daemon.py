@@ -27,7 +27,7 @@ from ..text import SpecWords
 from ..vfs.attr_ops import VolumeAttributes
 from ..vfs.staging import remove_abandoned
 from .events import EventHook, HealReporter, events_sent_to, log_back, log_down, log_lost, log_quarantine, log_up
-from .schedule import ScrubSchedule, follows_advice, once_running, start_heal_triggers
+from .schedule import ScrubSchedule, once_running, start_heal_triggers
 lazy from .httpd import HttpServer
 lazy from .web import GraphSource, HealthPage
 
@@ -252,10 +252,9 @@ async def _keep(
     for node, healer in healers.items():
         if not healer.auto_heal and node in graph.nodes:
             log.warning("%s does not heal automatically: its option self-heal-daemon is off", node.name)
-        if plan.verify_every is not None or follows_advice(node, healer):
+        if plan.verify_every is not None:
             afterwards = clean_up if node is [*healers][-1] else None  # it covers the whole volume
-            every = math.inf if plan.verify_every is None else plan.verify_every
-            schedule = ScrubSchedule(node, healer, every, plan.rate, afterwards)
+            schedule = ScrubSchedule(node, healer, plan.verify_every, plan.rate, afterwards)
             graph.tasks.start_daemon(once_running(graph, node, schedule.run))
     await heals.log_conflict_copies()
     await log_state_changes(graph, plan.spec, lambda: manager.status(_status(graph, healers)))

@@ -3,8 +3,6 @@
 A scrub is a throttled byte-for-byte comparison of all replicas, since a disk can lose or corrupt data silently. It may
 take days. Its position and completion time are stored on the bricks, so a restarted process keeps to the same schedule.
 Several processes may have that schedule: the one that gets the `ScrubLease` scrubs for all.
-
-A scrub is also due when a brick advises one after a power loss, with or without a schedule.
 """
 
 import errno
@@ -16,15 +14,10 @@ import anyio
 from attrs import define, field
 
 from volgraph.graph import ROOT_LOC, Call, Flock, Graph, LockCommand, LockType, State, Translator, children_first
-from volgraph.graph.admin import Diagnosable, Healable, HealListener, SelfHealing, find_all, members_of, mirrors_in
-from volgraph.graph.features import features_of
+from volgraph.graph.admin import Healable, HealListener, SelfHealing, members_of, mirrors_in
 from volgraph.graph.graph import written_nodes
 from volgraph.graph.healing import HealHistory, HealReport, HealRequest
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
-from volgraph.graph.status import Code
-from volgraph.graph.status.probe import status_behind
-from volgraph.graph.status.tree import NodeStatus, with_served
-from volgraph.translators.storage.strict_mode import ModeUser
 
 from .events import log_event
 
@@ -36,10 +29,6 @@ SLEEP_SECONDS = 3600.0
 """The longest sleep before the date is checked again, in case the clock was changed."""
 SCRUB_RETRY_SECONDS = 60.0
 """The pause after an error, and while another process scrubs."""
-ADVICE_SECONDS = 60.0
-"""How often the bricks of a strict mirror are asked whether they advise a scrub."""
-ADVICE_RETRY_SECONDS = 86400.0
-"""The pause after a scrub that has not ended the advice, as one that could not read every file."""
 LEASE_DOMAIN = "volgraph-scrub-1"
 LEASE_SECONDS = 120
 """How long a silent process keeps others from scrubbing. Those whose clocks differ by more may scrub concurrently."""
@@ -51,38 +40,8 @@ def log_scrub(mirror: str, report: HealReport) -> None:
     log_event(logging.INFO, text, "verified", mirror=mirror, healed=str(healed), conflicts=str(conflicts))
 
 
-def log_advised_scrub(mirror: str) -> None:
-    log.info("%s: starting a scrub, because a replica has lost power since the last one", mirror)
-
-
 def log_failed_scrub(mirror: str, error: OSError) -> None:
     log.warning("%s: the scrub failed and will be retried: %s", mirror, error)
-
-
-def advises_scrub(tree: NodeStatus) -> bool:
-    return any(node.has(Code.UNSCRUBBED) for node in with_served(tree))
-
-
-def follows_advice(node: Translator, mirror: SelfHealing) -> bool:
-    """Return whether a mirror is scrubbed when its bricks advise that. Only those of a strict one do."""
-    return isinstance(node, ModeUser) and node.is_strict and mirror.auto_heal
-
-
-@define(eq=False)
-class ScrubAdvice:
-    """When to follow the advice of bricks to scrub."""
-
-    is_given: bool = field(init=False, default=False)
-    _followed_at: float = field(init=False, default=-math.inf)
-
-    def is_due(self, is_given: bool, now: float) -> bool:
-        self.is_given = is_given
-        if not is_given:
-            self._followed_at = -math.inf
-        return is_given and now - self._followed_at >= ADVICE_RETRY_SECONDS
-
-    def scrubbed(self, now: float) -> None:
-        self._followed_at = now
 
 
 @define(eq=False)
@@ -140,14 +99,13 @@ class ScrubSchedule:
     node: Translator
     mirror: SelfHealing
     every: float
-    """The seconds between two scrubs. With infinity, they run only on the advice of a brick."""
+    """The seconds between two scrubs."""
     rate: float = math.inf
     """Bytes per second."""
     afterwards: Callable[[], Awaitable[None]] | None = None
     """Runs after each complete scrub."""
     _ended_at: float = field(init=False, default=0.0)
     """When the last scrub ended, for bricks that do not store it."""
-    _advice: ScrubAdvice = field(init=False, factory=ScrubAdvice)
 
     async def run(self) -> None:
         while True:
@@ -159,29 +117,13 @@ class ScrubSchedule:
                 log_failed_scrub(self.node.name, error)
                 left = SCRUB_RETRY_SECONDS
             if left > 0:
-                longest = ADVICE_SECONDS if follows_advice(self.node, self.mirror) else SLEEP_SECONDS
-                await self.node.seams.clock.sleep(min(left, longest))
+                await self.node.seams.clock.sleep(min(left, SLEEP_SECONDS))
             else:
                 await self._compare()
 
     async def _seconds_left(self) -> float:
-        is_advised = follows_advice(self.node, self.mirror) and await self._is_advised()
-        if self._advice.is_due(is_advised, self.node.seams.clock.monotonic()):
-            return 0.0
-        if self.every == math.inf:
-            return math.inf
         last = max((await self.mirror.history()).compared_at or 0.0, self._ended_at)
         return last + self.every - self._now()
-
-    async def _is_advised(self) -> bool:
-        """A brick that cannot be asked is asked again later, and does not hold up a scheduled scrub."""
-        leaves = [node for node in children_first(self.node) if not node.children]
-        codes = {problem.code for leaf in find_all(leaves, Diagnosable).values() for problem in leaf.diagnose()}
-        for client in [leaf for leaf in leaves if features_of(leaf).native_server]:
-            with best_effort(log):
-                if (served := await status_behind(client)) is not None and advises_scrub(served):
-                    return True
-        return Code.UNSCRUBBED in codes
 
     async def _compare(self) -> None:
         """Scrub until done, or until a replica goes offline. The next scrub starts with what is left."""
@@ -197,8 +139,6 @@ class ScrubSchedule:
             try:
                 if await lease.renew() and await self._seconds_left() <= 0:  # the last holder may have just finished
                     tasks.start_soon(hold)
-                    if self._advice.is_given:
-                        log_advised_scrub(self.node.name)
                     report = await self.mirror.heal(HealRequest(verify=True, rate=self.rate, background=True))
             except OSError as error:
                 log_failed_scrub(self.node.name, error)
@@ -214,7 +154,6 @@ class ScrubSchedule:
             await self.node.seams.clock.sleep(SCRUB_RETRY_SECONDS)
             return
         self._ended_at = self._now()
-        self._advice.scrubbed(self.node.seams.clock.monotonic())
         log_scrub(self.node.name, report)
         if self.afterwards is not None:
             await self.afterwards()

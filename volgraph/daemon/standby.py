@@ -39,16 +39,7 @@ from .events import (
     log_quarantine,
     log_up,
 )
-from .schedule import (
-    SCRUB_RETRY_SECONDS,
-    ScrubAdvice,
-    advises_scrub,
-    follows_advice,
-    healers_of,
-    log_advised_scrub,
-    log_failed_scrub,
-    log_scrub,
-)
+from .schedule import SCRUB_RETRY_SECONDS, log_failed_scrub, log_scrub
 
 log = get_logger()
 
@@ -57,8 +48,6 @@ SHARE = 10
 """Polling takes at most 1/SHARE of the owner's time, unless the pause would exceed `SILENT_SECONDS`."""
 SILENT_SECONDS = 30.0
 """An owner that does not reply for this long counts as down."""
-ADVISED_RATE = 10e6
-"""The default limit of a scrub that bricks have advised, in bytes per second. The owner does not pause by itself."""
 STUCK_SECONDS = 120.0
 """A heal counts as failing if an active replica has been stale for this long, and nothing is healing it."""
 
@@ -159,25 +148,18 @@ class Standby:
     # --- scrubs ------------------------------------------------------------------------------------------------------
 
     async def scrub(self, every: float, rate: float) -> None:
-        """Have the owner compare all files at this interval, and when a brick advises it, while all are active."""
-        clock, advice = self.graph.seams.clock, ScrubAdvice()
+        """Have the owner compare all files at this interval, while all replicas are active."""
+        clock = self.graph.seams.clock
         while True:
             health = await self.health()
             mirrors = [node for node in nodes_of(health.tree) if node.is_mirror]
             is_due = max(health.compared_at or 0.0, self._scrubbed_at) + every <= clock.time_ns() / 1e9
-            follows = any(follows_advice(*each) for each in healers_of(self.graph).items())
-            is_advised = advice.is_due(follows and advises_scrub(health.tree), clock.monotonic())
-            is_wanted = is_due or (is_advised and health.progress is None)  # otherwise the owner may be scrubbing
-            if is_wanted and mirrors and all(node.is_active for node in nodes_of(health.tree)):
-                default_rate = None if is_due else ADVISED_RATE
-                if not is_due:
-                    log_advised_scrub(mirrors[0].name)
+            if is_due and mirrors and all(node.is_active for node in nodes_of(health.tree)):
                 try:
-                    report = await self._admin.heal(verify=True, rate=rate if rate < math.inf else default_rate)
+                    report = await self._admin.heal(verify=True, rate=rate if rate < math.inf else None)
                     if report.uncompared:
                         raise OSError(errno.ENOTCONN, f"it could not compare {', '.join(report.uncompared)}")
                     log_scrub(mirrors[0].name, report)
-                    advice.scrubbed(clock.monotonic())
                     self._scrubbed_at = clock.time_ns() / 1e9
                 except OSError as error:
                     log_failed_scrub(mirrors[0].name, error)

@@ -298,14 +298,14 @@ def test_marked_brick_of_killed_release_is_trusted(killed, tmp_path):
         assert (vol.read_bytes("/recent"), vol.read_bytes("/idle")) == (b"new", b"idle")
         assert vol.heal(verify=True).clean
         assert finding_codes(vol) == set()
+        vol.put("/other", b"new")
 
     assert owner_record(brick)["verifier-1"] == record["verifier-1"]
     assert not is_marked(brick, "recent")
 
 
-@first_and_last("0.6.0")
-def test_released_marks_lead_to_the_copy_that_lost_its_cache(killed, tmp_path):
-    """The damage to `/idle` shows that the heal has followed the marks, instead of comparing every file."""
+@pytest.mark.parametrize("version", [nightly("0.3.0"), nightly("0.4.0"), "0.5.0", "0.6.0"])
+def test_released_brick_that_lost_power_is_compared_in_full(killed, tmp_path):
     lose_power_on_disk(tmp_path / "c")
     replace_unnoticed(tmp_path / "c/recent", b"old")
     replace_unnoticed(tmp_path / "c/idle", b"rot!")
@@ -313,38 +313,21 @@ def test_released_marks_lead_to_the_copy_that_lost_its_cache(killed, tmp_path):
     with volgraph.open_sync(killed) as vol:
         assert vol.read_bytes("/recent") == b"new"
         assert vol.heal().clean
-        assert copies(tmp_path, "recent") == [b"new"] * 3
-        assert copies(tmp_path, "idle") == [b"idle", b"idle", b"rot!"]
-        assert finding_codes(vol) == {"unscrubbed"}
-        vol.heal(verify=True)
-        assert "unscrubbed" not in finding_codes(vol)
-    assert copies(tmp_path, "idle") == [b"idle"] * 3
-
-
-@pytest.mark.parametrize("version", [nightly("0.3.0"), nightly("0.4.0"), "0.5.0"])
-def test_released_brick_without_marks_is_compared_in_full(killed, tmp_path):
-    assert "recent-1" not in owner_record(tmp_path / "c")
-    lose_power_on_disk(tmp_path / "c")
-    replace_unnoticed(tmp_path / "c/recent", b"old")
-    replace_unnoticed(tmp_path / "c/idle", b"rot!")
-
-    with volgraph.open_sync(killed) as vol:
-        assert vol.heal().clean
-        assert "unscrubbed" not in finding_codes(vol)
     assert (copies(tmp_path, "recent"), copies(tmp_path, "idle")) == ([b"new"] * 3, [b"idle"] * 3)
 
 
 @first_and_last("0.6.0")
-def test_released_advice_to_scrub_lasts_until_a_scrub(release, killed, tmp_path):
+def test_brick_that_a_release_has_left_unscrubbed_is_compared_in_full(release, killed, tmp_path):
     lose_power_on_disk(tmp_path / "c")
     release.command("heal", killed)
     assert owner_record(tmp_path / "c")["unscrubbed-1"] == "1"
+    replace_unnoticed(tmp_path / "c/idle", b"old!")
 
     with volgraph.open_sync(killed) as vol:
-        assert finding_codes(vol) == {"unscrubbed"}
-        assert vol.heal(verify=True).clean
+        assert vol.heal().clean
         assert finding_codes(vol) == set()
 
+    assert copies(tmp_path, "idle") == [b"idle"] * 3
     assert "unscrubbed-1" not in owner_record(tmp_path / "c")
 
 

@@ -12,12 +12,14 @@ from unittest import mock
 from tests.proofs.mutants.detectors import Mutant, by_scenario, require
 from tests.proofs.mutants.strict import returning, wrapping
 from tests.proofs.power_loss.marks import DAMAGED_AND_VERIFIED, lose_power
-from tests.support.cluster.marks import unmark
+from tests.support.cluster.marks import release, unmark
 from tests.support.cluster.strict_healing import strict_volume
+from tests.support.simulation import snapshots
 from tests.support.simulation.marks import copy_of, small_marks
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc
 from volgraph.graph.xdata import CONTENTS_KEY
-from volgraph.translators.storage.changelog import DIRTY
+from volgraph.translators.cluster.afr.mirror.membership import generations, monitor
+from volgraph.translators.storage import recent
 from volgraph.translators.storage.memory import Memory, MemoryStore
 from volgraph.translators.storage.posix.disk import lockfile
 from volgraph.translators.storage.posix.disk.recent import DiskRecentChanges
@@ -77,8 +79,9 @@ async def write_during_a_checkpoint():
         store = brick.store
         await s.vol.write_bytes("/f", b"one")
         await s.afr.rest()
+        release(store._recent)
         store._checkpoint()
-        kept = store._recent.begin_checkpoint(store.index[DIRTY], store.suspect)
+        kept = store._recent.begin_checkpoint()
         store.sync_all()
         await s.vol.write_bytes("/f", b"two")
         await s.afr.rest()
@@ -119,7 +122,8 @@ def by_power_losses(situation=nullcontext):
 def checkpoints_while_a_pre_op_waits(real, durability, are_missing):
     stored, marks = real(durability, are_missing), durability.node.brick.recent
     for _ in range(2 * are_missing):
-        if (kept := marks.plan_checkpoint()) is not None:
+        release(marks)
+        if (kept := marks.begin_checkpoint()) is not None:
             marks.run_checkpoint(kept)
     return stored
 
@@ -151,9 +155,27 @@ def clears_marks_at_a_restart(real, store):
     real(store)
 
 
+def ignoring_attribute(name, value):
+    def call(real, marks, *args):
+        with mock.patch.object(marks, name, value):
+            return real(marks, *args)
+
+    return call
+
+
 def ignores_errors(real, store):
     with suppress(OSError):
         real(store)
+
+
+def stops_awaiting(real, marks, awaited):
+    real(marks, awaited)
+    marks.awaited = frozenset()
+
+
+def releases_in_any_case(real, advancing, child, token, passed, connections):
+    members = advancing._members
+    return real(advancing, child, token, range(len(members)), {each.index: each.disconnections for each in members})
 
 
 def without_sync(name):
@@ -181,7 +203,7 @@ MARKS = (
     Mutant(
         "M4",
         "a checkpoint unmarks a dirty copy",
-        wrapping(RecentChanges, "begin_checkpoint", lambda real, marks, dirty, *rest: real(marks, (), *rest)),
+        returning(recent, "_marks_of", {}),
         by_scenario(writes_under_an_eager_lock),
     ),
     Mutant(
@@ -205,7 +227,7 @@ MARKS = (
     Mutant(
         "M8",
         "a checkpoint unmarks an unverified copy",
-        wrapping(RecentChanges, "begin_checkpoint", lambda real, marks, dirty, is_suspect: real(marks, dirty, False)),
+        wrapping(RecentChanges, "begin_checkpoint", ignoring_attribute("is_suspect", False)),
         by_scenario(partial(write, checkpoints_and_kill)),
     ),
     Mutant(
@@ -241,7 +263,31 @@ MARKS = (
     Mutant(
         "M14",
         "the marks are believed after a server that has not kept them",
-        wrapping(lockfile, "_read", lambda real, *args: (record := real(*args)) and {**record, "recent-1": "1"}),
+        wrapping(lockfile, "_read", lambda real, *args: (record := real(*args)) and {**record, "recent-2": "1"}),
         by_power_losses(wrapping(DiskRecentChanges, "run_checkpoint", server_without_marks_takes_over)),
+    ),
+    Mutant(
+        "M15",
+        "a reverted brick compares only what it has marked itself",
+        wrapping(RecentChanges, "absorb", lambda real, marks, given: real(marks, given._replace(marks=b""))),
+        by_scenario(snapshots.recent_snapshot),
+    ),
+    Mutant(
+        "M16",
+        "a reverted brick serves before it has absorbed the marks of its peers",
+        returning(monitor, "withheld", frozenset()),
+        by_scenario(snapshots.reads_during_the_handover),
+    ),
+    Mutant(
+        "M17",
+        "a trusted brick no longer awaits an offline peer",
+        wrapping(RecentChanges, "trust", stops_awaiting),
+        by_scenario(snapshots.late_peer),
+    ),
+    Mutant(
+        "M18",
+        "marks are released while a peer is offline",
+        wrapping(generations.Generations, "_release_marks", releases_in_any_case),
+        by_scenario(snapshots.long_outage),
     ),
 )

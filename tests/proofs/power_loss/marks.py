@@ -14,6 +14,7 @@ from unittest import mock
 
 from tests.proofs.power_loss.session import BOOT, seams_on
 from tests.proofs.power_loss.states import NEXT_BOOT, scratch_directory
+from tests.support.cluster.marks import release
 from volgraph import Volume
 from volgraph.graph import ROOT_GFID, Call, Graph, Loc
 from volgraph.graph.helpers import entries_of
@@ -58,6 +59,7 @@ async def workload(vol, brick, rng):
         ]
         for _ in range(STEPS):
             for _ in range(rng.choice((0, 0, 2))):
+                release(brick.brick.recent)
                 await brick._checkpoint()
             with suppress(FileNotFoundError, FileExistsError):
                 await rng.choice(changes)(*rng.sample(PATHS, 2))

@@ -19,9 +19,16 @@ def kill(brick):
     brick.brick.owner.abandon()
 
 
+def release(marks):
+    """Do to the marks of a brick what a client does around a new generation."""
+    marks.seal(b"token")
+    marks.release(b"token")
+
+
 def unmark(*bricks):
-    """Run the two checkpoints after which the memory bricks have marks only on their dirty copies."""
+    """Run the release and the two checkpoints after which the memory bricks have marks only on their dirty copies."""
     for brick in bricks * 2:
+        release(brick.store._recent)
         brick.store._checkpoint()
 
 

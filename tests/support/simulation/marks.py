@@ -5,13 +5,14 @@ To search the random simulations with it: `python -m tests.support.simulation.ma
 
 import sys
 from collections import Counter
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from unittest import mock
 
 from volgraph.testing import brick, node
 from volgraph.testing._common import quiet
 from volgraph.testing.simulation.simulate import broken, draw_plan, simulate
 from volgraph.translators import Afr
+from volgraph.translators.cluster.afr.mirror.membership import generations
 from volgraph.translators.storage import recent
 from volgraph.translators.storage.memory import MemoryStore
 from volgraph.translators.storage.recent import RecentChanges
@@ -47,15 +48,19 @@ def auditing_marks():
 
 
 @contextmanager
-def small_marks(seconds=0.05):
-    """Give new stores frequent checkpoints, and a mark for each copy."""
-    init = RecentChanges.__init__
+def small_marks(seconds=0.05, hastens_generations=True):
+    """Give new stores frequent checkpoints and a mark for each copy, and new mirrors frequent generations."""
+    init, delays = RecentChanges.__init__, {"FIRST_SECONDS": seconds, "PAUSE_SECONDS": seconds}
 
-    def exact(marks):
-        init(marks)
+    def exact(marks, dirty):
+        init(marks, dirty)
         marks.marks_words = False
 
-    with mock.patch.object(recent, "CHECKPOINT_SECONDS", seconds), mock.patch.object(RecentChanges, "__init__", exact):
+    with (
+        mock.patch.object(recent, "CHECKPOINT_SECONDS", seconds),
+        mock.patch.multiple(generations, **delays) if hastens_generations else nullcontext(),
+        mock.patch.object(RecentChanges, "__init__", exact),
+    ):
         yield
 
 

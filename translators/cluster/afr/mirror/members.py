@@ -230,6 +230,8 @@ class Member:
     """Like a set in `needs` that is not met, but by name and from the stale marker of another client."""
     suspect: bool = False
     """Whether its host lost power while it was in use."""
+    awaited: frozenset[bytes] = frozenset()
+    """The UUIDs of the peers whose marks its brick still needs (see `membership.handover`)."""
     blames_peers: bool = False
     """Whether its heal index was not empty at the last probe."""
     generation_due: bool = False

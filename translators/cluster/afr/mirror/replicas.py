@@ -566,15 +566,15 @@ class SuspectReplicas:
         """The key that a lookup of the root must request for `shown`."""
         return self._replicas.keys.suspect
 
-    def learn(self, child: int, suspect: bool) -> bool:
-        """Record whether a child reports itself as suspect. Return whether that changed."""
-        if suspect == (child in self.children):
+    def learn(self, child: int, suspect: bool, awaited: frozenset[bytes] = frozenset()) -> bool:
+        """Record whether a child reports itself as suspect, and whose marks it awaits. Return whether that changed."""
+        member = self._replicas.members[child]
+        if (suspect, awaited) == (member.suspect, member.awaited):
             return False
         self._replicas.epoch += 1
-        self._replicas.members[child].suspect = suspect
+        member.suspect, member.awaited = suspect, awaited
         self._replicas.members.refresh()
-        if not suspect:
-            self.rebuilt.discard(child)
+        self.rebuilt.discard(child)
         return True
 
     def child_down(self, child: int) -> None:

@@ -14,7 +14,7 @@ import struct
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from enum import IntEnum
-from typing import Any
+from typing import Any, NamedTuple
 
 from attrs import field, frozen
 
@@ -192,6 +192,70 @@ def _decode_runs(value: bytes) -> SoloRuns:
 
 def _encode_runs(runs: SoloRuns) -> bytes:
     return b"".join(_RUN.pack(disk, *run) for disk, run in runs.items()) or bytes(_RUN.size)
+
+
+# --- generation tags --------------------------------------------------------------------------------------------------
+# A copy of a whole volume has the same UUIDs, and passes the same generations with other changes. So each generation of
+# a strict mirror has the random tag of the client that has advanced to it. A root stores the tags of its own latest
+# generations, and that of the last one which it has recorded for each peer.
+#
+# Every tag ever written remains true, so clients need no lock: at worst one drops another's.
+
+TAGS_VERSION = 1
+OWN_TAGS_MAX = 12
+"""The maximum number of a disk's own ranges, limited by xattr space. The oldest are dropped first."""
+_TAG_PREFIX_BYTES = 4
+_TAG = struct.Struct(f">{_TAG_PREFIX_BYTES}sII4s")
+
+
+class TaggedRange(NamedTuple):
+    """Consecutive generations of one disk that have the same tag."""
+
+    disk: bytes
+    """The prefix of its UUID."""
+    first: int
+    last: int
+    tag: bytes
+
+
+@frozen
+class GenerationTags:
+    ranges: tuple[TaggedRange, ...] = ()
+    """Oldest first."""
+
+    @classmethod
+    def decode(cls, value: bytes) -> GenerationTags:
+        chunks = _chunks(value[1:], _TAG.size) if value[0] == TAGS_VERSION else ()
+        return cls(tuple(TaggedRange(*_TAG.unpack(each)) for each in chunks))
+
+    def encode(self) -> bytes:
+        return bytes([TAGS_VERSION]) + b"".join(_TAG.pack(*each) for each in self.ranges)
+
+    def _of(self, disk: bytes) -> list[TaggedRange]:
+        return [each for each in self.ranges if disk.startswith(each.disk)]
+
+    def extended(
+        self, members: Collection[bytes], own: bytes, passed: Mapping[bytes, int], tag: bytes
+    ) -> GenerationTags:
+        """Return the tags for the root of the disk `own`, after these disks have passed these generations."""
+        ranges = list[TaggedRange]()
+        for disk in members:
+            known = self._of(disk)
+            if 0 < (number := passed.get(disk, 0)) < 2**32:
+                is_next = known and (known[-1].last, known[-1].tag) == (number - 1, tag)
+                known.append(
+                    TaggedRange(disk[:_TAG_PREFIX_BYTES], known.pop().first if is_next else number, number, tag)
+                )
+            ranges += known[-OWN_TAGS_MAX:] if disk == own else known[-1:]
+        return GenerationTags(tuple(ranges))
+
+    def confirm(self, disk: bytes, witness: GenerationTags) -> bool | None:
+        """Return whether these, a disk's own tags, include the last that a witness has for it. None if too old."""
+        for recorded in witness._of(disk)[-1:]:
+            for own in self._of(disk):
+                if own.first <= recorded.last <= own.last:
+                    return own.tag == recorded.tag
+        return None
 
 
 # --- predecessors -----------------------------------------------------------------------------------------------------
@@ -440,6 +504,7 @@ class Superblock:
     generations: Mapping[int, int] = field(factory=dict)
     """By position in `members`: this replica's own generation number, and those it has recorded for the others."""
     solo_runs: SoloRuns = field(factory=dict)
+    tags: GenerationTags = field(factory=GenerationTags)
     predecessors: tuple[bytes, ...] = ()
     """The UUIDs of replaced disks, newest last."""
     tombstones: Tombstones = field(factory=dict)
@@ -519,6 +584,7 @@ FIELDS = (
     Field("replica_rules", f".wanted{ID_SUFFIX}", _decode_rules, lambda rules: host.fsencode("\0".join(rules))),
     # Stored without `ID_SUFFIX`, so that it is never taken for the identity of another mirror.
     Field("leaves", f".leaves{GENERATION_SUFFIX}", _decode_leaves, _encode_leaves),
+    Field("tags", f".tags{GENERATION_SUFFIX}", GenerationTags.decode, GenerationTags.encode, probed=True),
     # A key with this prefix is never compared or healed.
     Field("tiebreak", "", Tiebreak.decode, Tiebreak.encode, probed=True, prefix="trusted.glusterfs.volgraph-tiebreak."),
 )

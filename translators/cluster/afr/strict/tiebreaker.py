@@ -120,6 +120,8 @@ class TicketTiebreaker(Tiebreaker):
         """Those that were open before the predecessor of that grant had ended."""
         self._is_ending_grant = False
         """Whether the last step found the peer caught up, but could not end the grant, as while others have permits."""
+        self._has_forced = False
+        """Whether the operator has chosen a replica through this client."""
         self._wakeup, self._stepped = ReplyFuture[None](), ReplyFuture[None]()
         self._is_running = self._is_closed = False
 
@@ -254,7 +256,9 @@ class TicketTiebreaker(Tiebreaker):
             return not self._is_ending_grant
         if self._survivor is not None:
             return False
-        if granted:
+        if self._afr.monitor.generations.undecided and not self._has_forced:  # rule 68
+            self._deadline = -math.inf
+        elif granted:
             await self._take_permit(granted[-1])
         elif usable == BOTH:
             return await self._keep_ticket(roots)
@@ -414,6 +418,7 @@ class TicketTiebreaker(Tiebreaker):
                 log.info("%s: the operator lets %s serve alone", afr.name, self._members[replica].name)
                 forced = Tiebreak(TiebreakKind.FORCED, record.number + 1, forced_ns=afr.seams.clock.time_ns())
                 await self._store(locks, replica, forced)
+        self._has_forced = True
         await afr.monitor.quiet()
         await self.update()
 

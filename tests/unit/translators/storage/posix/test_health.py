@@ -474,8 +474,10 @@ class MountIdDisk(Disk):
         ("1", "2", True, True),
         ("1", "1", True, False),
         ("1", "2", False, False),
-        ("", "2", True, False),
-        ("1", "", True, False),
+        ("", "2", True, True),
+        ("1", "", True, True),
+        ("", "", True, True),
+        ("", "", False, False),
     ],
 )
 async def test_remount_after_unclean_shutdown_makes_brick_suspect(

@@ -12,20 +12,20 @@ import pytest
 
 from tests.proofs.power_loss.failing_disk import HangingDisk, InterceptingDisk
 from tests.support.clock import jump
-from tests.support.cluster.marks import kill, lose_power_on_disk, unverified
+from tests.support.cluster.marks import kill, lose_power_on_disk, release, unverified
 from tests.support.storage.bricks import in_both_modes
 from tests.support.storage.disk_faults import seams_with, until, wait_until_hung
 from volgraph import Volume
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Gfid, Graph, Loc, fail
 from volgraph.graph.runtime import seams
-from volgraph.graph.status import Code
-from volgraph.graph.xdata import _SCRUBBED, SUSPECT_KEY
+from volgraph.graph.xdata import AWAITED_KEY, MARKS_KEY, RELEASE_KEY, SEAL_KEY, SUSPECT_KEY
 from volgraph.translators import Afr, Memory, Posix
 from volgraph.translators.storage import recent
 from volgraph.translators.storage.memory import MemoryStore
 from volgraph.translators.storage.posix.disk import open as opening
 from volgraph.translators.storage.posix.disk.recent import BYTES, FILE_NAME, decode, encode
 from volgraph.translators.storage.posix.disk.recovery import sweep
+from volgraph.translators.storage.recent import EVERY_PEER, Handover, pack_disks
 from volgraph.translators.storage.strict_mode import Mode, ModeMarker
 
 pytestmark = [pytest.mark.anyio, pytest.mark.linux]
@@ -92,9 +92,9 @@ class Site:
             found = await unverified(brick)
         return {name for name, gfid in self.gfids.items() if gfid in found}
 
-    async def advises_scrub(self):
+    async def awaited(self):
         async with Graph(brick := self.posix()):
-            return Code.UNSCRUBBED in {problem.code for problem in brick.diagnose()}
+            return await ask(brick, AWAITED_KEY)
 
 
 ALL = {"/", *NAMES}
@@ -115,8 +115,13 @@ def site(tmp_path):
 
 async def checkpoints(vol, brick):
     await vol.graph.top.rest()
+    release(brick.brick.recent)
     await brick._checkpoint()
     await brick._checkpoint()
+
+
+async def ask(brick, key, value=1, call=HEALER):
+    return ((await brick.lookup(call.with_xdata({key: value}), ROOT_LOC)).xdata or {}).get(key)
 
 
 # --- what is marked ---------------------------------------------------------------------------------------------------
@@ -248,7 +253,6 @@ async def test_change_succeeds_if_its_mark_fails(site, call, code):
 
     assert (site.directory / "old").read_bytes() == b"newer"
     assert await site.unverified() == ALL
-    assert not await site.advises_scrub()
 
 
 async def test_marks_resume_once_the_disk_has_space(site):
@@ -287,7 +291,7 @@ async def test_failed_checkpoint_marks_everything_until_the_next_start(site):
 
 def without_line(site, monkeypatch):
     record = site.directory / ".glusterfs/volgraph.owner"
-    record.write_text(record.read_text().replace("recent-1 1\n", ""))
+    record.write_text(record.read_text().replace("recent-2 1\n", ""))
 
 
 def without_file(site, monkeypatch):
@@ -329,7 +333,6 @@ async def test_marks_are_not_believed(site, cause, monkeypatch):
     monkeypatch.undo()
     site.options = {}
     assert await site.unverified() == ALL
-    assert not await site.advises_scrub()
 
 
 async def test_conversion_ends_the_marks(site):
@@ -342,31 +345,68 @@ async def test_conversion_ends_the_marks(site):
     assert await site.unverified() == ALL
 
 
-# --- the advice to scrub ----------------------------------------------------------------------------------------------
+# --- the marks that peers need ----------------------------------------------------------------------------------------
+
+ONE, OTHER = b"1" * 16, b"2" * 16
 
 
-async def test_advice_to_scrub_outlasts_heals_and_restarts(site):
+def marks_for(gfid):
+    return gfid[:2] + (1 << gfid[15] % 64).to_bytes(8)
+
+
+async def test_marks_outlast_checkpoints_and_restarts_until_they_are_released(site):
     await site.fill()
-    assert not await site.advises_scrub()
+    async with Graph(brick := site.posix()):
+        await brick.writev(HEALER, Fd(site.gfids["old"]), b"data", 0)
+        await ask(brick, SEAL_KEY, b"first")
+        await brick._checkpoint()
+        await brick._checkpoint()
+    async with Graph(brick := site.posix()):
+        await ask(brick, RELEASE_KEY, b"first")
+        assert await ask(brick, MARKS_KEY) == marks_for(site.gfids["old"])
+
+        await ask(brick, SEAL_KEY, b"second")
+        await brick.writev(HEALER, Fd(site.gfids["quiet"]), b"data", 0)
+        await ask(brick, RELEASE_KEY, b"second")
+        assert await ask(brick, MARKS_KEY) == marks_for(site.gfids["quiet"])
+
+
+async def test_trusted_brick_awaits_a_peer_until_its_marks_are_compared(site):
+    await site.fill()
     async with site.until_power_loss():
         pass
-    for options in {}, {"verify": True, "path": "/old"}:
-        async with site.opened() as (vol, _):
-            await vol.heal(**options)
-            health = await vol.health()
-        assert (health.verdict, [finding.code for finding in health.findings]) == ("healthy", [Code.UNSCRUBBED])
-
-    async with site.opened() as (vol, _):
-        await vol.heal(verify=True)
-    assert not await site.advises_scrub()
-
-
-async def test_scrub_from_before_a_power_loss_does_not_end_the_advice(site):
-    await site.fill()
-    async with site.until_power_loss() as (_, brick):
-        report = {SUSPECT_KEY: _SCRUBBED + brick.loss_state.verifiers}
+    assert await site.awaited() == pack_disks(EVERY_PEER)
     async with Graph(brick := site.posix()):
-        await brick.setxattr(HEALER, ROOT_LOC, report)
-        assert brick.suspect
+        await ask(brick, AWAITED_KEY, Handover(frozenset([OTHER]), b"").pack())
+        await brick.setxattr(HEALER, ROOT_LOC, {SUSPECT_KEY: b"0" + OTHER})
+    async with Graph(brick := site.posix()):
+        assert (brick.suspect, await ask(brick, AWAITED_KEY)) == (False, OTHER)
+        assert await ask(brick, AWAITED_KEY, Handover(frozenset([ONE]), marks_for(site.gfids["old"])).pack()) is None
+        assert await unverified(brick) == {site.gfids["old"]}
+        with pytest.raises(BlockingIOError):
+            await brick.setxattr(HEALER, ROOT_LOC, {SUSPECT_KEY: b"0" + OTHER})
+        kill(brick)
 
-    assert await site.advises_scrub()
+    assert await site.awaited() == OTHER
+
+
+@pytest.mark.parametrize("marks", [None, b"torn"])
+async def test_peer_without_valid_marks_makes_everything_unverified(site, marks):
+    await site.fill()
+    async with site.until_power_loss():
+        pass
+    async with Graph(brick := site.posix()):
+        await ask(brick, AWAITED_KEY, Handover(frozenset(), marks).pack())
+
+        assert await unverified(brick) == set(site.gfids.values())
+
+
+async def test_application_cannot_read_or_change_the_marks(site):
+    await site.fill()
+    async with site.until_power_loss():
+        pass
+    async with Graph(brick := site.posix()):
+        assert await ask(brick, MARKS_KEY, call=Call()) is None
+        await ask(brick, AWAITED_KEY, Handover(frozenset(), b"").pack(), Call())
+
+        assert await ask(brick, AWAITED_KEY) == pack_disks(EVERY_PEER)

@@ -8,6 +8,7 @@ It drives the state machine in `mirror.members`.
     markers        agreement between the mirror's mode and the one that its bricks store
     monitor        probes each child's superblock and applies that decision
     generations    generation numbers, which detect rolled-back replicas
+    handover       the marks that a brick needs from its peers, in case it was reverted to a snapshot
     resync         the resync marker and the suspect flag
     last_use       when a replica was last in use
     clients        coordination with other clients of the same servers

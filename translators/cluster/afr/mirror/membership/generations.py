@@ -19,6 +19,9 @@ a third replica is detected by its solo runs (see `superblock`).
 The generation advances after the changes it covers. Otherwise a backup taken in between would have the new number
 without the changes, and would go undetected.
 
+In a strict mirror, the bricks' marks cover the changes since the last generation (see `storage.recent`). Each
+generation also has a tag, which tells the volume's own history from that of a separately used copy (rule 68).
+
 No clock or lock is needed, because every recorded number was true and numbers only grow. Some clients write without
 advancing the generation: GlusterFS clients and killed processes. The next client that writes advances
 it for them. GlusterFS bricks have no generation numbers.
@@ -27,10 +30,11 @@ it for them. GlusterFS bricks have no generation numbers.
 import errno
 import math
 from collections.abc import Collection, Mapping, Sequence
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
-from volgraph.graph import Call, XattropKind, children_first, fail
+from volgraph.graph import ROOT_LOC, Call, XattropKind, Xdata, children_first, fail
 from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
+from volgraph.graph.xdata import RELEASE_KEY, SEAL_KEY
 from volgraph.translators.common.cluster import INTERNAL_PID, synced
 
 from ..journal import Support, journal_support
@@ -39,7 +43,7 @@ from ..members import Member, Sighting
 from ..options import no_journal_warning
 from ..replica_set import ReplicaSet
 from ..resizing import is_leaving_any
-from ..superblock import NO_ID, Identity, Root, Superblock, extend_solo_runs, in_solo_run
+from ..superblock import NO_ID, GenerationTags, Identity, Root, Superblock, extend_solo_runs, in_solo_run
 
 log = get_logger("afr")
 
@@ -47,24 +51,37 @@ FIRST_SECONDS = 2.0
 """The minimum delay from a change to the next generation. A shorter-lived client advances only once, at exit."""
 BACK_SECONDS = 1.0
 """The delay from a replica's return to the next generation, since others may be returning too."""
-PAUSE_SECONDS = 600.0
+PAUSE_SECONDS = 60.0
 """The minimum interval between two generations triggered by changes."""
 
 
 def proves_rollback(witness: int, theirs: Sighting, child: int, own: Sighting) -> bool:
-    """Return whether the witness has recorded a generation that the child has not reached, or reached without it.
+    """Return whether the witness has recorded a generation that the child has not reached, or has reached again.
 
     A replica of another volume is not a valid witness, nor is one that the child knows was replaced or removed. But the
     child need not know the witness, since its backup may date from the witness's predecessor.
     """
     recorded, disk = theirs.generations[child], theirs.identity.own
-    if recorded <= own.generations[child] and not in_solo_run(own.superblock.solo_runs, disk, recorded):
+    is_reissued = in_solo_run(own.superblock.solo_runs, disk, recorded) or _confirms(own, theirs) is False
+    if recorded <= own.generations[child] and not is_reissued:
         return False
     are_placed = theirs.identity.fits(witness) and own.identity.fits(child)
     if not are_placed or theirs.identity.at(child) != own.identity.own:
         return False
     listed = own.identity.at(witness)
     return listed == disk or (listed != NO_ID and not own.superblock.has_retired(disk))
+
+
+def _confirms(own: Sighting, witness: Sighting) -> bool | None:
+    """Return whether a disk has passed through the state in which the witness last saw it, or None if unknown."""
+    return own.superblock.tags.confirm(own.identity.own, witness.superblock.tags)
+
+
+class Passed(NamedTuple):
+    """A replica's new generation, and its tags from before."""
+
+    number: int
+    tags: GenerationTags
 
 
 class Monitor(Protocol):
@@ -75,7 +92,7 @@ class Monitor(Protocol):
     def probe(self, child: int) -> None: ...
     def members_on(self, child: int) -> list[int]: ...
     def positions_on(self, child: int) -> Sequence[int]: ...
-    async def read_member_lists(self) -> None: ...
+    async def read_member_lists(self, xdata: Xdata | None = None) -> None: ...
     async def write_member_lists(self) -> None: ...
 
 
@@ -91,6 +108,7 @@ class Generations:
         self._not_before = -math.inf
         """When the minimum interval after the last advance ends."""
         self._closing = False
+        self._advances = 0
         self._supported: dict[int, bool] = {}
         """Whether each child supports generation numbers."""
 
@@ -118,7 +136,8 @@ class Generations:
         numbers = tuple(root.generations.get(position, 0) for position in self._monitor.positions_on(child))
         seen = member.seen = Sighting(root.identity, numbers, root, self.replies)
         again = {other for other, its in self._sightings.items() if proves_rollback(child, seen, other, its)}
-        again -= self._members.rolled_back
+        again = {other for other in again - self._members.rolled_back if self._proofs(other)}
+        again |= {other for other in self._members.rolled_back - {child} if not self._proofs(other)}
         proofs = [each.sequence for _, each in self._proofs(child)]
         if not proofs:
             member.rolled_back = False
@@ -146,11 +165,43 @@ class Generations:
         former, self._members[child].former = self._members[child].former, None
         return sorted(self._members.rolled_back) if former else ()
 
-    def _proofs(self, child: int) -> list[tuple[int, Sighting]]:
-        """Return the (replica, reply) pairs that record a generation which this child has lost."""
+    def _claims(self, child: int) -> list[tuple[int, Sighting]]:
+        """Return the (replica, reply) pairs that record a generation which this child lacks."""
         own = self._members[child].seen
         replies = [(member.index, each) for member in self._members for each in (member.seen, member.former) if each]
         return [(witness, each) for witness, each in replies if own and proves_rollback(witness, each, child, own)]
+
+    def _proofs(self, child: int) -> list[tuple[int, Sighting]]:
+        """Rule 68: return the `_claims`, except those of a disk that has forked from this one and is outvoted."""
+        return [(witness, each) for witness, each in self._claims(child) if not self._is_outvoted(witness, child)]
+
+    def _is_outvoted(self, witness: int, child: int) -> bool:
+        against = {other for other, _ in self._claims(witness)}
+        is_decided = self._afr.replicas.quorum.met(against) or self._members[witness].marked_outdated
+        return self._afr.mode.is_strict and child in against and is_decided
+
+    def has_forked(self, child: int) -> bool:
+        """Return whether a child and one of its witnesses each have a generation that the other lacks."""
+        witnesses = self.witnesses(child) if self._afr.mode.is_strict else ()
+        return any(other == child for witness in witnesses for other, _ in self._claims(witness))
+
+    def is_conclusive(self, child: int) -> bool:
+        """Rule 68: return whether a child was rolled back, and not just its witnesses used in a copy of the volume."""
+        members, quorum, own = self._members, self._afr.replicas.quorum, self._members[child].seen
+        accused = members.where(lambda member: self._proofs(member.index))
+        if own is None or not self._afr.mode.is_strict or members[child].marked_outdated:
+            return True
+        if quorum.met(members.online - accused):
+            return True
+        if quorum.met(accused):
+            return False
+        has_no_history = not own.generations[child]
+        return any(has_no_history or _confirms(each, own) for _, each in self._proofs(child))
+
+    @property
+    def undecided(self) -> frozenset[int]:
+        """The replicas that seem rolled back, unless their witnesses are from a copy of the volume."""
+        return frozenset(child for child in self._members.rolled_back if not self.is_conclusive(child))
 
     def witnesses(self, child: int) -> list[int]:
         """Return the replicas, online or not, that recorded a generation which this one has lost."""
@@ -257,17 +308,30 @@ class Generations:
 
     async def _advance(self, locks: HeldLocks | None) -> None:
         """Every recorded number remains true if the process is killed partway."""
-        afr, passed = self._afr, dict[int, int]()
-        await self._monitor.read_member_lists()
+        afr, passed = self._afr, dict[int, Passed]()
+        self._advances += 1
+        token = afr.replicas.owner_salt + self._advances.to_bytes(8)
+        connections = {
+            member.index: member.disconnections for member in self._members if member.index in afr.replicas.up
+        }
+        await self._monitor.read_member_lists({SEAL_KEY: token} if afr.mode.is_strict else None)
         await self._monitor.write_member_lists()
         up = sorted(afr.replicas.up)
         children = [child for child in up if await self._supports_generations(child)]
         is_alone = len(up) == 1 and len(self._monitor.members_on(up[0])) > 1
         step = 0 if is_alone else 1
-        for child, number in [(child, afr.tasks.start(self._next(child, step, up, locks))) for child in children]:
+        advancing = {child: afr.tasks.start(self._next(child, step, up, connections, locks)) for child in children}
+        for child, number in advancing.items():
             with best_effort(log):  # the number may not be durable, so the others must not record it
                 passed[child] = await number
-        for recording in [afr.tasks.start(self._record(child, passed, locks)) for child in children]:
+
+        async def record(child: int) -> None:
+            await self._record(child, passed, locks)
+            if afr.mode.is_strict and child in passed and step:
+                await self._release_marks(child, token, passed, connections)
+                await self._store_tags(child, passed)
+
+        for recording in [afr.tasks.start(record(child)) for child in children]:
             with best_effort(log):
                 await recording
 
@@ -283,17 +347,24 @@ class Generations:
                 log.warning("%s: %s", self._afr.name, no_journal_warning(self._afr.replicas.name_of(child)))
         return self._supported[child]
 
-    async def _next(self, child: int, step: int, up: Collection[int], locks: HeldLocks | None) -> int:
-        """Add `step` to a child's own generation, and return the number once it is durable.
+    def _has_stayed(self, child: int, connections: Mapping[int, int]) -> bool:
+        return self._members[child].disconnections == connections.get(child)
 
-        Only the replicas in `up` will record it. Raise ESTALE if the disk was restored underneath this client, since it
-        must not catch up.
+    async def _next(
+        self, child: int, step: int, up: Collection[int], connections: Mapping[int, int], locks: HeldLocks | None
+    ) -> Passed:
+        """Rule 65: add `step` to a child's own generation, and return the number once it is durable.
+
+        Only the replicas in `up` will record it. Raise ESTALE if the disk may have been restored underneath this
+        client, since it must not catch up.
         """
         root = self._afr.replicas.root(child, Call(pid=INTERNAL_PID))
         position = self._monitor.positions_on(child)[child]
         before, offline = self.own_number(child), self._offline_ids(child, up)
-        stored = await root.load("generations", "solo_runs", positions=[position])
+        stored = await root.load("generations", "solo_runs", "tags", positions=[position])
         if stored.generations.get(position, 0) < before or position != self._monitor.positions_on(child)[child]:
+            raise fail(errno.ESTALE)
+        if not self._has_stayed(child, connections):
             raise fail(errno.ESTALE)
         root = self._root_to_change(child, locks)
         number = (await root.update_generations(XattropKind.ADD_ARRAY64, {position: step}))[position]
@@ -303,7 +374,7 @@ class Generations:
         if offline and step:  # after the sync, so that a power loss cannot leave a run without its number
             with best_effort(log):
                 await root.store(solo_runs=extend_solo_runs(stored.solo_runs, offline, number))
-        return number
+        return Passed(number, stored.tags)
 
     async def _time_on(self, child: int) -> int:
         """Return the current time by the replica's clock. A local disk uses ours."""
@@ -316,13 +387,34 @@ class Generations:
         seen = self._members[child].seen
         return [seen.identity.at(each) for each in self._monitor.members_on(child) if each not in up] if seen else []
 
-    async def _record(self, witness: int, passed: Mapping[int, int], locks: HeldLocks | None) -> None:
+    async def _record(self, witness: int, passed: Mapping[int, Passed], locks: HeldLocks | None) -> None:
         """Record the other replicas' new generations on a child's root.
 
         If a higher number was already stored, another client was faster and its number is written back.
         """
         positions = self._monitor.positions_on(witness)
-        news = {positions[child]: number for child, number in passed.items() if child != witness}
-        while news and positions == self._monitor.positions_on(witness):
+        news = {positions[child]: each.number for child, each in passed.items() if child != witness}
+        while news:
+            if positions != self._monitor.positions_on(witness):
+                raise fail(errno.ESTALE)
             before = await self._root_to_change(witness, locks).update_generations(XattropKind.GET_AND_SET, news)
             news = {position: before[position] for position in news if before[position] > news[position]}
+
+    async def _release_marks(
+        self, child: int, token: bytes, passed: Collection[int], connections: Mapping[int, int]
+    ) -> None:
+        """Rule 65: release a brick's sealed marks, if it has recorded a new generation for all its peers.
+
+        A suspect peer has the marks that it has absorbed only in memory, and needs them again if it restarts.
+        """
+        members = self._monitor.members_on(child)
+        have_passed = members and all(each in passed and self._has_stayed(each, connections) for each in members)
+        if have_passed and not self._members.suspects:
+            await self._afr.children[child].lookup(Call(pid=INTERNAL_PID, xdata={RELEASE_KEY: token}), ROOT_LOC)
+
+    async def _store_tags(self, child: int, passed: Mapping[int, Passed]) -> None:
+        if (identity := self._members[child].identity) is not None:
+            disks = [identity.at(each) for each in self._monitor.members_on(child)]
+            numbers = {identity.at(each): passed[each].number for each in passed}
+            tags = passed[child].tags.extended(disks, identity.own, numbers, self._afr.replicas.owner_salt)
+            await self._afr.replicas.root(child, Call(pid=INTERNAL_PID)).store(tags=tags)

@@ -1,12 +1,13 @@
 """The records that keep an incomplete replica from serving alone: the resync marker, and the suspect flag."""
 
 import errno
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Collection, Mapping, Sequence
 
 from volgraph.graph import ROOT_LOC, Acknowledged, Call, ChildChanged, Translator, fail, host
 from volgraph.graph.logs import best_effort, get_logger, ignoring
-from volgraph.graph.xdata import _SCRUBBED, SUSPECT_KEY, VERIFIER_KEY
+from volgraph.graph.xdata import SUSPECT_KEY
 from volgraph.translators.common.cluster import synced
+from volgraph.translators.storage.recent import pack_disks
 
 from ..replica_set import ReplicaSet
 from ..replicas import Bricks
@@ -122,24 +123,10 @@ async def trust_rebuilt(afr: ReplicaSet) -> None:
         await suspects.report_to_mirror_above(replicas, replicas.up)
     for child in sorted(suspects.rebuilt):
         try:
-            await _trust(afr, child)
+            if child in suspects.rebuilt:  # it may have restarted, or absorbed marks, while another was trusted
+                await _trust(afr, child)
         except OSError as error:
             log.warning("%s: cannot clear the unclean state of %s: %s", afr.name, replicas.children[child].name, error)
-
-
-async def report_scrub(afr: ReplicaSet, child: int, has_stayed: Callable[[int], bool]) -> None:
-    """End a brick's advice to scrub, after a complete scrub. `has_stayed` tests that it has been online throughout.
-
-    The report names the write verifier, so it does nothing if the brick loses power again before it arrives.
-    """
-    call = afr.replicas.own_call()
-    with best_effort(log), ignoring(log, errno.EINVAL):  # the advice stays; a server without marks gives none
-        root = await afr.fencing.ask(child, lambda node: node.lookup(call.with_xdata({VERIFIER_KEY: 1}), ROOT_LOC))
-        verifier = (root.xdata or {}).get(VERIFIER_KEY)
-        if isinstance(verifier, bytes) and has_stayed(child):
-            await afr.fencing.ask(
-                child, lambda node: node.setxattr(call, ROOT_LOC, {SUSPECT_KEY: _SCRUBBED + verifier})
-            )
 
 
 async def report_data_loss(afr: ReplicaSet) -> None:
@@ -173,5 +160,12 @@ async def trusted_from_above(afr: ReplicaSet, call: Call, values: Mapping[str, b
 
 
 async def _trust(afr: ReplicaSet, child: int) -> None:
-    await afr.children[child].setxattr(afr.replicas.own_call(), ROOT_LOC, {SUSPECT_KEY: TRUSTED})
-    afr.suspects.learn(child, False)
+    """Rule 67: trust a brick, unless it has absorbed marks since this client last probed it."""
+    member = afr.replicas.members[child]
+    awaited, connection = member.awaited, member.disconnections
+    with ignoring(log, errno.EAGAIN):
+        await afr.children[child].setxattr(
+            afr.replicas.own_call(), ROOT_LOC, {SUSPECT_KEY: TRUSTED + pack_disks(awaited)}
+        )
+        if (awaited, connection) == (member.awaited, member.disconnections):
+            afr.suspects.learn(child, False, awaited)
