@@ -15,6 +15,7 @@ from tests.support.storage.disk_faults import wait_for_state
 from tests.support.storage.file_systems import file_system, mounted
 from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import State
+from volgraph.graph.runtime.syscalls import Disk, syncfs
 from volgraph.translators import Afr, Client, Posix
 from volgraph.translators.cluster.afr.mirror.membership import generations
 
@@ -112,7 +113,9 @@ async def test_disk_from_a_recent_snapshot_is_healed_before_it_is_read(stack, mo
     assert [stored(each) for each in directories] == [NEW] * len(names)
 
 
-async def test_btrfs_that_went_read_only_is_healed_after_a_remount(stack):
+async def test_btrfs_that_went_read_only_is_healed_after_a_remount(stack, monkeypatch):
+    for name, call in ("fsync", os.fsync), ("fdatasync", os.fdatasync), ("syncfs", syncfs):  # tests skip them
+        monkeypatch.setattr(Disk, name, staticmethod(call))
     stack.enter_context(mounted("backing", "-t", "tmpfs", "-o", "size=200M", "tmpfs"))
     stack.enter_context(file_system("backing/disk", "btrfs"))
     directories = [made("backing/disk/a"), made("b"), made("c")]
@@ -122,7 +125,6 @@ async def test_btrfs_that_went_read_only_is_healed_after_a_remount(stack):
         return volgraph.open(Afr("mirror", bricks, read_subvolume="a"))
 
     await fill(opening())
-    run("sync", "-f", "backing/disk")  # bricks in this process skip their syncs
     with suppress(OSError):  # the disk fails the last sync
         async with opening() as vol:
             for name in OLD:
