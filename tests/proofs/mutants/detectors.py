@@ -82,9 +82,9 @@ def _run_sweep(run_sweep: Callable[[], SweepReport]) -> str:
     return f"{violation.invariant} (schedule {report.schedules}, {violation.faults} faults): {violation.wrong}"
 
 
-def by_scenario(scenario: Callable[[], Coroutine[Any, Any, None]]) -> Detector:
+def by_scenario(scenario: Callable[[], Coroutine[Any, Any, None]], seconds: float = SECONDS_MAX) -> Detector:
     """Run a scenario in virtual time. An uncaught `OSError` is a violation, as is a failed `require`."""
-    return partial(_run_scenario, scenario)
+    return partial(_run_scenario, scenario, seconds)
 
 
 def without_stamps(detect: Detector) -> Detector:
@@ -107,9 +107,9 @@ def without_settling(detect: Detector) -> Detector:
     return unsettled
 
 
-def _run_scenario(scenario: Callable[[], Coroutine[Any, Any, None]]) -> str:
+def _run_scenario(scenario: Callable[[], Coroutine[Any, Any, None]], seconds: float) -> str:
     async def bounded() -> None:
-        with anyio.fail_after(SECONDS_MAX):
+        with anyio.fail_after(seconds):
             await scenario()
 
     try:

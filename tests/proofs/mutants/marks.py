@@ -203,7 +203,7 @@ MARKS = (
     Mutant(
         "M4",
         "a checkpoint unmarks a dirty copy",
-        returning(recent, "_marks_of", {}),
+        wrapping(recent, "_marks_of", lambda real, gfids: {}),
         by_scenario(writes_under_an_eager_lock),
     ),
     Mutant(
@@ -270,24 +270,24 @@ MARKS = (
         "M15",
         "a reverted brick compares only what it has marked itself",
         wrapping(RecentChanges, "absorb", lambda real, marks, given: real(marks, given._replace(marks=b""))),
-        by_scenario(snapshots.recent_snapshot),
+        by_scenario(snapshots.recent_snapshot, seconds=3600),
     ),
     Mutant(
         "M16",
         "a reverted brick serves before it has absorbed the marks of its peers",
         returning(monitor, "withheld", frozenset()),
-        by_scenario(snapshots.reads_during_the_handover),
+        by_scenario(snapshots.reads_during_the_handover, seconds=3600),
     ),
     Mutant(
         "M17",
         "a trusted brick no longer awaits an offline peer",
         wrapping(RecentChanges, "trust", stops_awaiting),
-        by_scenario(snapshots.late_peer),
+        by_scenario(snapshots.late_peer, seconds=3600),
     ),
     Mutant(
         "M18",
         "marks are released while a peer is offline",
         wrapping(generations.Generations, "_release_marks", releases_in_any_case),
-        by_scenario(snapshots.long_outage),
+        by_scenario(snapshots.long_outage, seconds=3600),
     ),
 )
