@@ -173,7 +173,7 @@ def failed_fops(
     downtimes = [*_downtimes(tree, injected, {fop.client for fop in fops}), *unusable]
     downtimes = [each for each in downtimes if each.replica in replicas]
     for fop, attempt in attempts.items():
-        if fop.is_definite or fop.do is Do.HEAL:
+        if fop.is_definite or fop.is_vetoed or fop.do is Do.HEAL:
             continue
         down = {each.replica for each in downtimes if each.client == fop.client and each.overlaps(attempt)}
         failed = attrs.evolve(attempt, lacks_source=_lacks_source(fop, down))
@@ -257,7 +257,7 @@ def _downtimes(tree: Tree, injected: Sequence[Fault], clients: Collection[str]) 
 
 def _end_of(fault: Fault, later: Sequence[Fault]) -> float | None:
     """Return when a fault stops failing requests, or None if it fails none."""
-    if fault.what in UNDONE_BY and fault.what is not Go.SNAPSHOT:
+    if fault.what in UNDONE_BY and fault.what not in (Go.SNAPSHOT, Go.SHORT_NAMES):
         return undone_at(fault, later)
     seconds = {
         Go.CUT: 0.0,

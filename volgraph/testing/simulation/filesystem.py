@@ -16,7 +16,7 @@ import attrs
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Gfid
 
-from .plan import Do
+from .plan import SHORT_NAME_BYTES, Do
 
 type Key = tuple[Gfid, bytes]
 """A directory and the name of an entry, or an object and one of its fields: `MODE`, a block or an appended record."""
@@ -71,6 +71,13 @@ class FopRecord:
     def is_definite(self) -> bool:
         return not self.error or self.error in DEFINITE
 
+    @property
+    def is_vetoed(self) -> bool:
+        """Whether a brick with `Go.SHORT_NAMES` has refused its new name. It must then never take effect."""
+        _, name = self.target if self.do is Do.RENAME else self.entry
+        adds_name = self.do in (Do.CREATE, Do.MKDIR, Do.LINK, Do.RENAME)
+        return self.error == "ENAMETOOLONG" and adds_name and len(name) > SHORT_NAME_BYTES
+
     def __str__(self) -> str:
         words = [f"{_short(directory)}/{name.decode()}" for directory, name in (self.entry, self.target) if name]
         if self.gfid != NULL_GFID:
@@ -93,6 +100,7 @@ def anomalies(fops: Sequence[FopRecord], power_losses: Sequence[float] = (), tor
     If writes may have been `torn`, a block that matches no write is ignored.
     """
     fops = [fop for fop in fops if fop.is_definite or fop.do in ENTRY_CHANGES | FIELD_CHANGES]
+    fops = [fop for fop in fops if not fop.is_vetoed]
     names = _Names(fops)
     if wrong := _Search(names, power_losses).run():
         yield f"directory entries: {wrong}"
