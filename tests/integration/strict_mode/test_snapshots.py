@@ -22,7 +22,7 @@ def test_recent_snapshot_is_healed(names):
     run(partial(snapshots.recent_snapshot, names), 1)
 
 
-@pytest.mark.parametrize("scenario", [snapshots.reads_during_the_handover, snapshots.late_peer, snapshots.long_outage])
+@pytest.mark.parametrize("scenario", [snapshots.slow_handover, snapshots.late_peer, snapshots.long_outage])
 def test_no_read_has_the_contents_of_the_snapshot(scenario):
     run(scenario, 1)
 

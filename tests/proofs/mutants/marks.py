@@ -276,7 +276,7 @@ MARKS = (
         "M16",
         "a reverted brick serves before it has absorbed the marks of its peers",
         returning(monitor, "withheld", frozenset()),
-        by_scenario(snapshots.reads_during_the_handover, seconds=3600),
+        by_scenario(snapshots.slow_handover, seconds=3600),
     ),
     Mutant(
         "M17",

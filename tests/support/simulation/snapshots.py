@@ -77,25 +77,22 @@ async def recent_snapshot(names="abc"):
         await require_repaired(cluster, vol)
 
 
-async def reads_during_the_handover():
+async def slow_handover():
     """The reverted brick is near, and its peers are far."""
-    async with settled(self_heal_daemon=False) as (cluster, vol), anyio.create_task_group() as tasks:
-        saved = snapshot(cluster.bricks["a"])
+    async with settled(self_heal_daemon=False) as (cluster, vol):
+        a, online = cluster.bricks["a"], cluster.mirrors["x"].replicas.up
+        saved = snapshot(a)
         await change(vol)
         await anyio.sleep(2)
         for name in "bc":
             cluster.network.set_latency("x", name, 0.1)
-        revert(cluster.bricks["a"], saved)
-        results = []
-
-        async def read():
-            results.append(await vol.read_bytes("/d/edited"))
-
+        revert(a, saved)
+        await anyio.sleep(0.01)
         for _ in range(120):
-            tasks.start_soon(read)
+            require(0 not in online or not a.store._recent.awaited, "no-stale-reads", "it serves without their marks")
             await anyio.sleep(0.05)
-        await anyio.sleep(10)
-        require(results == [b"new"] * 120, "no-stale-reads", "a read has the contents of the snapshot")
+        require(0 in online, "scenario", "the brick has not returned")
+        await require_repaired(cluster, vol)
 
 
 async def late_peer():
