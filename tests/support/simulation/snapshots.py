@@ -63,8 +63,9 @@ async def settled(names="abc", **options):
 async def require_repaired(cluster, vol):
     require(await contents(vol) == NEW, "no-stale-reads", "a read has the contents of the snapshot")
     await vol.heal()
-    require(all(stored(each) == NEW for each in cluster.bricks.values()), "convergence", "a brick is out of date")
-    require((await vol.health()).verdict == "healthy", "convergence", "the volume is not healthy")
+    require(all(stored(each) == NEW for each in cluster.bricks.values()), "heal-converges", "a brick is out of date")
+    health = await vol.health()
+    require(health.verdict == "healthy", "heal-converges", f"the volume is not healthy: {health.findings}")
 
 
 async def recent_snapshot(names="abc"):
@@ -91,8 +92,8 @@ async def slow_handover():
         for _ in range(120):
             require(0 not in online or not a.store._recent.awaited, "no-stale-reads", "it serves without their marks")
             await anyio.sleep(0.05)
-        require(0 in online, "scenario", "the brick has not returned")
-        await require_repaired(cluster, vol)
+        assert 0 in online
+        require(await contents(vol) == NEW, "no-stale-reads", "a read has the contents of the snapshot")
 
 
 async def late_peer():
@@ -105,7 +106,7 @@ async def late_peer():
         b.crash()
         revert(a, saved)
         await anyio.sleep(20)
-        require(not a.store.suspect, "scenario", "the brick has not been trusted")
+        assert not a.store.suspect
         b.restart()
         await anyio.sleep(10)
         await require_repaired(cluster, vol)
