@@ -3,11 +3,15 @@
 import shutil
 import subprocess
 
+import anyio
 import pytest
 
 import volgraph
+from tests.support.cluster.marks import snapshot
 from tests.support.commands import command
 from tests.support.gluster.volfiles import volume
+from tests.support.simulation.silence import servers
+from volgraph.testing import run
 from volgraph.translators.cluster.afr.mirror.superblock import OWN_TAGS_MAX
 
 pytestmark = pytest.mark.linux
@@ -103,3 +107,32 @@ def test_pair_with_a_disk_from_an_old_backup_is_repaired_by_accept(tmp_path):
     assert accepted.returncode == 0, accepted.stderr
     assert [(live / name / "ledger").read_bytes() for name in "ab"] == [b"new"] * 2
     assert command("status", str(live / "m.vol")).stdout.startswith("healthy")
+
+
+def test_slow_server_does_not_get_the_own_disks_quarantined_one_by_one():
+    def insert(brick, store):
+        brick.crash()
+        brick.store = store
+        brick.restart()
+
+    async def use(cluster, host, data):
+        async with cluster.opening(host) as vol:
+            await anyio.sleep(1)
+            await vol.put("/ledger", data)
+
+    async def main():
+        async with servers() as cluster:
+            await use(cluster, "live", b"real")
+            own = {brick: snapshot(brick) for brick in cluster.bricks.values()}
+            await use(cluster, "staging", b"test")
+            a, b, c = own
+            for brick in a, b:
+                insert(brick, own[brick])
+            for host, slow in ("x", "b"), ("y", "a"):
+                cluster.network.set_latency(host, slow, 0.1)
+                with pytest.raises(OSError, match="quarantined"):
+                    await use(cluster, host, b"wrong")
+            insert(c, own[c])
+            assert await (await cluster.client("z")).read_bytes("/ledger") == b"real"
+
+    run(main, 1)

@@ -49,22 +49,46 @@ def test_older_snapshot_is_quarantined_until_it_is_accepted(names, seconds):
     run(main, 1)
 
 
-def test_new_client_waits_for_the_only_peer_with_the_newer_state():
+@pytest.mark.parametrize("state", ["awaiting", "absorbed", "without marks"])
+def test_new_client_waits_for_the_only_peer_with_the_newer_state(state):
     async def main():
         async with settled(self_heal_daemon=False) as (cluster, vol):
             a, _, c = cluster.bricks.values()
             c.crash()
-            await vol.write_bytes("/d/edited", b"old")
             await anyio.sleep(2)
             saved = snapshot(a)
             await vol.write_bytes("/d/edited", b"new")
             await anyio.sleep(2)
-            cluster.network.partition("x", "a")
+            if state == "without marks":
+                saved._recent.void()
+            if state != "absorbed":
+                cluster.network.partition("x", "a")
             revert(a, saved)
             c.restart()
+            await anyio.sleep(8)
             cluster.network.set_latency("y", "b", 0.1)
             async with cluster.opening("y", read_subvolume="a") as new:
                 assert await new.read_bytes("/d/edited") == b"new"
+
+    run(main, 1)
+
+
+def test_marks_are_dropped_after_a_suspect_replica_is_forgotten():
+    async def main():
+        async with settled(self_heal_daemon=False) as (cluster, vol):
+            a, _, c = cluster.bricks.values()
+            c.crash("synced")
+            c.restart()
+            await anyio.sleep(5)
+            c.crash()
+            await anyio.sleep(5)
+            await vol.admin.forget("c")
+            await anyio.sleep(10)
+            await change(vol)
+            await work(vol, 5 * CHECKPOINT_SECONDS)
+            a.crash("synced")
+            a.restart()
+            assert a.store.root.names[b"d"].names[b"edited"].gfid not in await unverified(a)
 
     run(main, 1)
 
@@ -136,7 +160,7 @@ def test_marks_of_an_outage_are_dropped_after_the_replica_has_returned():
             await change(vol)
             await work(vol, 4 * CHECKPOINT_SECONDS)
             edited = b.store.root.names[b"d"].names[b"edited"].gfid
-            assert int.from_bytes(edited[:2]) in b.store._recent._stored
+            assert b.store._recent._stored[int.from_bytes(edited[:2])] >> edited[15] % 64 & 1
             a.restart()
             await work(vol, 4 * CHECKPOINT_SECONDS)
             b.crash("synced")

@@ -11,6 +11,7 @@ prefix.
 
 import re
 import struct
+import zlib
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from enum import IntEnum
@@ -204,15 +205,14 @@ def _encode_runs(runs: SoloRuns) -> bytes:
 TAGS_VERSION = 1
 OWN_TAGS_MAX = 12
 """The maximum number of a disk's own ranges, limited by xattr space. The oldest are dropped first."""
-_TAG_PREFIX_BYTES = 4
-_TAG = struct.Struct(f">{_TAG_PREFIX_BYTES}sII4s")
+_TAG = struct.Struct(">III4s")
 
 
 class TaggedRange(NamedTuple):
     """Consecutive generations of one disk that have the same tag."""
 
-    disk: bytes
-    """The prefix of its UUID."""
+    disk: int
+    """The CRC-32 of its UUID. The UUIDs of one mirror share a prefix."""
     first: int
     last: int
     tag: bytes
@@ -232,7 +232,7 @@ class GenerationTags:
         return bytes([TAGS_VERSION]) + b"".join(_TAG.pack(*each) for each in self.ranges)
 
     def _of(self, disk: bytes) -> list[TaggedRange]:
-        return [each for each in self.ranges if disk.startswith(each.disk)]
+        return [each for each in self.ranges if each.disk == zlib.crc32(disk)]
 
     def extended(
         self, members: Collection[bytes], own: bytes, passed: Mapping[bytes, int], tag: bytes
@@ -243,9 +243,7 @@ class GenerationTags:
             known = self._of(disk)
             if 0 < (number := passed.get(disk, 0)) < 2**32:
                 is_next = known and (known[-1].last, known[-1].tag) == (number - 1, tag)
-                known.append(
-                    TaggedRange(disk[:_TAG_PREFIX_BYTES], known.pop().first if is_next else number, number, tag)
-                )
+                known.append(TaggedRange(zlib.crc32(disk), known.pop().first if is_next else number, number, tag))
             ranges += known[-OWN_TAGS_MAX:] if disk == own else known[-1:]
         return GenerationTags(tuple(ranges))
 
@@ -504,7 +502,6 @@ class Superblock:
     generations: Mapping[int, int] = field(factory=dict)
     """By position in `members`: this replica's own generation number, and those it has recorded for the others."""
     solo_runs: SoloRuns = field(factory=dict)
-    tags: GenerationTags = field(factory=GenerationTags)
     predecessors: tuple[bytes, ...] = ()
     """The UUIDs of replaced disks, newest last."""
     tombstones: Tombstones = field(factory=dict)
@@ -522,6 +519,7 @@ class Superblock:
     """The `replicate` rules that were last applied to all files (see `ReplicaCounts.stamp`)."""
     leaves: Mapping[str, int] = field(factory=dict)
     """The number of replicas behind each protocol client whose server has several. Only `status` uses it."""
+    tags: GenerationTags = field(factory=GenerationTags)
     tiebreak: Tiebreak = field(factory=Tiebreak)
 
     @property

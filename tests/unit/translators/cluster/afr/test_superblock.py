@@ -14,6 +14,7 @@ from volgraph.translators.cluster.afr.mirror.superblock import (
     FIELDS,
     HOLDER_BYTES_MAX,
     NO_ID,
+    GenerationTags,
     History,
     Identity,
     ResyncMarker,
@@ -41,6 +42,9 @@ GOLDEN = {
     "trusted.afr.m.history.volgraph-id": b"\0\0\0\0\0\0\0\2\0\0\0\0\0\0\0\1" + A,
     "trusted.afr.m.compared.volgraph-id": C,
     "trusted.afr.m.leaves.volgraph-milestone": b"1\0x=2\0y=4",
+    "trusted.afr.m.tags.volgraph-milestone": bytes.fromhex(
+        "01 cfd668d5 00000102 00000102 74616721 d68acab2 00000006 00000007 74616721"
+    ),
     "trusted.glusterfs.volgraph-tiebreak.m": TIEBREAK,
     "trusted.afr.m.versions.volgraph-id": A + b"\4name" + B + b"\0",
     "trusted.afr.m.wanted.volgraph-id": b"any case\0*.pdf:2,*:1\0trusted.afr.x\0trusted.afr.y",
@@ -63,6 +67,7 @@ DECODED = Superblock(
         TiebreakKind.WANTED, 259, disk=B, ticket=C, is_durable=True, holder="anna@laptop", forced_ns=1234
     ),
     leaves={"x": 2, "y": 4},
+    tags=GenerationTags().extended([A, B], B, {A: 256, B: 6}, b"tag!").extended([A, B], B, {A: 258, B: 7}, b"tag!"),
     conflict_copies=((Gfid(A), b"name"), (Gfid(B), b"")),
     replica_rules=ReplicaCounts.parse("*.pdf:2,*:1", 2).stamp(PENDING),
 )

@@ -410,3 +410,13 @@ async def test_application_cannot_read_or_change_the_marks(site):
         await ask(brick, AWAITED_KEY, Handover(frozenset(), b"").pack(), Call())
 
         assert await ask(brick, AWAITED_KEY) == pack_disks(EVERY_PEER)
+
+
+async def test_probe_does_not_trust_a_brick_that_is_suspect_from_its_next_start(site):
+    await site.fill()
+    async with site.opened() as (vol, brick):
+        brick.brick.owner.distrust()
+        vol.graph.top.monitor.probe(2)
+        await vol.heal()
+    async with Graph(brick := site.posix()):
+        assert brick.suspect

@@ -169,6 +169,7 @@ class Generations:
         """Return the (replica, reply) pairs that record a generation which this child lacks."""
         own = self._members[child].seen
         replies = [(member.index, each) for member in self._members for each in (member.seen, member.former) if each]
+        replies = [(witness, each) for witness, each in replies if each is not own]
         return [(witness, each) for witness, each in replies if own and proves_rollback(witness, each, child, own)]
 
     def _proofs(self, child: int) -> list[tuple[int, Sighting]]:
@@ -193,7 +194,7 @@ class Generations:
             return True
         if quorum.met(members.online - accused):
             return True
-        if quorum.met(accused):
+        if quorum.met(accused) or not all(member.heard for member in members):  # a late one may be accused too
             return False
         has_no_history = not own.generations[child]
         return any(has_no_history or _confirms(each, own) for _, each in self._proofs(child))
@@ -409,7 +410,7 @@ class Generations:
         """
         members = self._monitor.members_on(child)
         have_passed = members and all(each in passed and self._has_stayed(each, connections) for each in members)
-        if have_passed and not self._members.suspects:
+        if have_passed and self._members.suspects.isdisjoint(members):
             await self._afr.children[child].lookup(Call(pid=INTERNAL_PID, xdata={RELEASE_KEY: token}), ROOT_LOC)
 
     async def _store_tags(self, child: int, passed: Mapping[int, Passed]) -> None:

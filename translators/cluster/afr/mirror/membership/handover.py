@@ -55,6 +55,6 @@ def withheld(members: Members, waits: Collection[Wait], fenced: Collection[int])
     return frozenset(map(choose, waits))
 
 
-def awaits_unheard(members: Members) -> bool:
-    """Return whether a brick awaits a peer that has neither replied nor gone down yet."""
-    return any(awaiting(members, peer.index) for peer in members if not peer.heard)
+def needs_all_replies(members: Members) -> bool:
+    """Rule 66: return whether a peer that has neither replied nor gone down may have what a brick has lost."""
+    return bool(members.suspects) or any(awaiting(members, peer.index) for peer in members if not peer.heard)
