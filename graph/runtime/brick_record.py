@@ -4,7 +4,8 @@ A blank directory at a recorded path is the mount point of an absent disk, or a 
 so it is not formatted. The record cannot be on the bricks, because all of them may be absent.
 
 It is the file `.NAME.bricks` beside the spec. If that cannot be written, it is in the user's state directory.
-Its lines are `HEADER`, which ends in the version, optionally `UNFINISHED`, and `brick PATH` for each directory.
+Its lines are `HEADER`, which ends in the version, optionally `UNFINISHED`, and `brick PATH` for each directory. One
+below that of the spec has a relative and an absolute line, so that the spec can move with it or without it.
 """
 
 import errno
@@ -24,7 +25,7 @@ log = get_logger()
 
 HEADER = b"volgraph brick record 1"
 UNFINISHED, BRICK = b"unfinished", b"brick "
-DIRECTORIES_MAX = 4096  # oldest are dropped first: a spec with parameters may serve any number of volumes
+DIRECTORIES_MAX = 4096  # lines; oldest are dropped first: a spec with parameters may serve any number of volumes
 BYTES_MAX = 1 << 25
 INSTALLER_PREFIX = ".formatting."
 """Begins the name of the temporary spec with which a deployment's install.sh formats each new disk."""
@@ -42,7 +43,8 @@ class BrickRecord:
         self._directories = dict[bytes, None]()
         self._lock = threading.Lock()
         self._base = Path() if spec is None else spec.resolve().parent
-        self._files = [] if spec is None else list(_places(spec, bricks))
+        self._places = [] if spec is None else list(_places(spec, bricks))
+        self._files = [path for place in self._places for path in place]
         self._load()
 
     @classmethod
@@ -59,14 +61,14 @@ class BrickRecord:
 
     def may_have(self, directory: str) -> bool:
         """Return whether a directory may have been a brick of the volume. This does no I/O."""
-        return self._is_unknown or self._key(directory) in self._directories
+        return self._is_unknown or any(line in self._directories for line in self._lines(directory))
 
     def add(self, directory: str) -> None:
         """Record a brick durably. Raise OSError if no place can be written."""
         with self._lock:
             self._load()  # another process may have added bricks
             if not self.may_have(directory):
-                self._directories[self._key(directory)] = None
+                self._directories |= dict.fromkeys(self._lines(directory))
                 self._store()
 
     def reset(self, is_unfinished: bool) -> None:
@@ -86,11 +88,10 @@ class BrickRecord:
             else:
                 self._remove()
 
-    def _key(self, directory: str) -> bytes:
-        """Return the line of a directory. One below that of the spec is relative, so that the two can move together."""
+    def _lines(self, directory: str) -> list[bytes]:
         path = Path(os.path.abspath(directory))
-        stored = path.relative_to(self._base) if path.is_relative_to(self._base) else path
-        return BRICK + host.fsencode(str(stored)).replace(b"\\", b"\\\\").replace(b"\n", b"\\n")
+        paths = [path.relative_to(self._base), path] if path.is_relative_to(self._base) else [path]
+        return [BRICK + host.fsencode(str(each)).replace(b"\\", b"\\\\").replace(b"\n", b"\\n") for each in paths]
 
     def _load(self) -> None:
         for path in self._files:
@@ -106,10 +107,11 @@ class BrickRecord:
         bricks = list(self._directories)[-DIRECTORIES_MAX:]
         lines = [HEADER, UNFINISHED, *bricks] if self.is_unfinished else [HEADER, *bricks]
         failure = OSError(errno.ENOENT, "this user has no state directory")
-        for path in self._files:
+        for place in self._places:
             try:
-                local_files.make_directories(path.parent)
-                local_files.replace_file(path, b"\n".join(lines) + b"\n")
+                for path in place:
+                    local_files.make_directories(path.parent)
+                    local_files.replace_file(path, b"\n".join(lines) + b"\n")
                 return
             except OSError as error:
                 log_ignored(log, error)
@@ -121,16 +123,21 @@ class BrickRecord:
             path.unlink(missing_ok=True)
 
 
-def _places(spec: Path, bricks: Collection[str]) -> Iterator[Path]:
-    """Yield the files that may hold a record, the preferred one first."""
+def _places(spec: Path, bricks: Collection[str]) -> Iterator[list[Path]]:
+    """Yield the places that may hold a record, the preferred one first. All files of a place are written together.
+
+    In the state directory, a symlink to a spec has a file for both paths: the spec may be opened by its real path, and
+    the symlink may be pointed to another version of it.
+    """
     real = spec.resolve()
     if not any(real.is_relative_to(directory) for directory in bricks):  # it would be a file of the volume
-        yield real.with_name(f".{real.name}.bricks")
+        yield [real.with_name(f".{real.name}.bricks")]
     with suppress(FileNotFoundError, PermissionError):  # the user has no home directory
         directory = local_files.state_directory() / "specs"
         nearest = next(each for each in (directory, *directory.parents) if os.path.exists(each))
         if os.path.exists(os.path.join(nearest, os.curdir)):  # otherwise this user cannot search it, nor store there
-            yield directory / hashlib.sha256(host.fsencode(str(spec))).hexdigest()
+            paths = dict.fromkeys((real, spec))
+            yield [directory / hashlib.sha256(host.fsencode(str(path))).hexdigest() for path in paths]
 
 
 def _read(path: Path) -> tuple[list[bytes], bool]:

@@ -24,7 +24,8 @@ def test_stored_format(spec):
     record = BrickRecord(spec)
     record.add(str(spec.parent / "a"))
     record.add("/mnt/b\udcff\n")
-    assert (spec.parent / ".m.vol.bricks").read_bytes() == b"volgraph brick record 1\nbrick a\nbrick /mnt/b\xff\\n\n"
+    lines = b"volgraph brick record 1", b"brick a", b"brick %b/a" % bytes(spec.parent), b"brick /mnt/b\xff\\n", b""
+    assert (spec.parent / ".m.vol.bricks").read_bytes() == b"\n".join(lines)
     others = "/mnt/b\udcff\\n", "/mnt/c"
     assert [BrickRecord(spec).may_have(each) for each in ("/mnt/b\udcff\n", *others)] == [True, False, False]
 
@@ -33,6 +34,12 @@ def test_record_moves_with_its_spec_and_relative_bricks(spec, tmp_path):
     BrickRecord(spec).add(str(spec.parent / "a"))
     moved = spec.parent.rename(tmp_path / "moved")
     assert BrickRecord(moved / "m.vol").may_have(str(moved / "a"))
+
+
+def test_record_moves_with_its_spec_away_from_absolute_bricks(spec, tmp_path):
+    BrickRecord(spec).add(str(spec.parent / "a"))
+    moved = spec.parent.rename(tmp_path / "moved")
+    assert BrickRecord(moved / "m.vol").may_have(str(spec.parent / "a"))
 
 
 def test_symlink_to_a_spec_shares_its_record(spec, tmp_path):
@@ -70,13 +77,32 @@ def test_fifo_in_place_of_the_record_does_not_block(spec):
     assert BrickRecord(spec).may_have("/mnt/a")
 
 
-def test_read_only_directory_moves_the_record_to_the_state_directory(spec, tmp_path, monkeypatch):
+@pytest.fixture
+def read_only(spec, monkeypatch):
     def replace_file(path, contents, real=local_files.replace_file):
         if path.parent == spec.parent:
             raise OSError(errno.EROFS, "read-only")
         real(path, contents)
 
     monkeypatch.setattr(local_files, "replace_file", replace_file)
+
+
+@pytest.mark.parametrize(("first", "second"), [("etc/m.vol", "link.vol"), ("link.vol", "etc/m.vol")])
+def test_symlink_to_a_read_only_spec_shares_its_record(spec, read_only, tmp_path, first, second):
+    (tmp_path / "link.vol").symlink_to(spec)
+    BrickRecord(tmp_path / first).add("/mnt/a")
+    assert BrickRecord(tmp_path / second).may_have("/mnt/a")
+
+
+def test_symlink_keeps_its_record_for_another_version_of_a_read_only_spec(spec, read_only, tmp_path):
+    (link := tmp_path / "link.vol").symlink_to(spec)
+    BrickRecord(link).add("/mnt/a")
+    link.unlink()
+    link.symlink_to(spec.rename(spec.with_name("next.vol")))
+    assert BrickRecord(link).may_have("/mnt/a")
+
+
+def test_read_only_directory_moves_the_record_to_the_state_directory(spec, read_only, tmp_path):
     BrickRecord(spec).add("/mnt/a")
     assert (os.listdir(spec.parent), len(os.listdir(tmp_path / "state/volgraph/specs"))) == (["m.vol"], 1)
     assert BrickRecord(spec).may_have("/mnt/a")
