@@ -10,6 +10,7 @@ import struct
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import NamedTuple
+lazy import hashlib
 
 from volgraph.graph import Gfid, Loc, XattropKind, host
 from volgraph.graph.logs import get_logger
@@ -119,7 +120,9 @@ async def _problem(afr: ReplicaSet, sink: int, directory: Gfid, refusal: Refusal
     parent = host.fsdecode(found) if found else f"<gfid:{directory.text}>"
     path, name = posixpath.join(parent, host.fsdecode(refusal.name)), afr.replicas.name_of(sink)
     fact = f"replica {name} cannot store {path}: {UNSTORABLE[refusal.code]}, so {name} does not protect {parent}"
-    rename = ("volgraph", "mv", f"{SPEC}:{path}", f"{SPEC}:{posixpath.join(parent, 'NEW_NAME')}")
+    # `mv` overwrites its target, so each entry has its own. That includes two links to one file.
+    target = f"renamed-{hashlib.sha256(refusal.gfid + refusal.name).hexdigest()[:12]}"
+    rename = ("volgraph", "mv", f"{SPEC}:{path}", f"{SPEC}:{posixpath.join(parent, target)}")
     remedies = (
         *([] if refusal.code == errno.EMLINK else [Remedy("if its name is the cause, to rename it", rename)]),
         Remedy.run("to remove it, once you have a copy or no longer need it", "rm", path=path),

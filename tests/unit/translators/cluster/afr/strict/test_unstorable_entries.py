@@ -153,6 +153,22 @@ async def test_entries_of_a_large_directory_are_named_in_turn():
         await s.assert_converged()
 
 
+async def test_following_every_rename_hint_keeps_every_entry():
+    async with limited_volume(new_stores(), "c") as s:
+        await s.cut("c")
+        for name in "12":
+            await s.vol.write_bytes(f"/{name}{LONG}", name.encode())
+        await s.vol.link(f"/1{LONG}", f"/3{LONG}")
+        await s.cut("")
+        while not (await s.vol.heal()).clean:
+            renames = [remedy.argv for each in await reported(s) for remedy in each.remedies if "mv" in remedy.argv]
+            assert renames
+            for argv in renames:
+                await s.vol.rename(*(word.partition(":")[2] for word in argv[-2:]))
+        assert sorted([await s.vol.read_bytes(f"/{name}") for name in await s.vol.listdir("/")]) == [b"1", b"1", b"2"]
+        await s.assert_converged()
+
+
 async def test_note_is_bounded_and_survives_damage():
     refusals = [Refusal(b"%d" % number + b"\xff" * 200, ROOT_GFID, errno.EILSEQ) for number in range(9)]
     note = pack_note(refusals)
