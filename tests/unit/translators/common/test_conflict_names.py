@@ -5,11 +5,12 @@ from fnmatch import fnmatchcase
 import pytest
 
 from volgraph.graph.types import NAME_BYTES_MAX
+from volgraph.translators.cluster.afr.mirror.options import ReplicaCounts
+from volgraph.translators.cluster.unify.scheduler import Case
 from volgraph.translators.common.cluster import (
     BLOCKS_TAG,
     conflict_copy_names,
     file_of,
-    fits,
     is_block_copy,
     is_conflict_copy,
     is_conflict_copy_of,
@@ -77,5 +78,15 @@ def test_block_copy_is_recognized_with_a_long_replica_name():
 @pytest.mark.parametrize("name", [b"a.jpg", b"a.csv"])
 def test_placement_patterns_match_other_versions_like_their_file(name):
     for version in first_name(name), with_tag(name, ".from-b"):
-        assert fits(version, f"*{name.decode()[1:]}")
-        assert not fits(version, "*.txt")
+        pattern = f"*{name.decode()[1:]}"
+        assert [Case(each, ()).fits(version) for each in (pattern, "*.txt")] == [True, False]
+        assert ReplicaCounts.parse(f"{pattern}:3,*:1", 3).of(version) == 3
+
+
+@pytest.mark.parametrize("name", [b"report.tmp.from-bob.pdf", b"a.tmp.from-bob", b"a.tmp.conflict-b-2025-12-31"])
+def test_name_that_looks_tagged_keeps_its_replicas(name):
+    assert ReplicaCounts.parse("*.tmp:1", 3).of(name) == 3
+
+
+def test_name_with_an_extension_after_the_tag_is_placed_by_that():
+    assert not Case("*.tmp", ()).fits(b"report.tmp.from-bob.pdf")
