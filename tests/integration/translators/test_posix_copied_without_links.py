@@ -85,12 +85,13 @@ def test_uncertain_names_are_left_alone_and_the_brick_does_not_start(tmp_path, m
         for name in ("/one", "/twin"):
             vol.write_text(name, "equal")
             vol.utime(name, (1, 1))
-        vol.link("/one", "/link")
+        vol.link("/one", "/second")  # not the first of its group
     copy_without_links(tmp_path / "old", new := tmp_path / "new")
     if mode == "xattr":
-        Path(new, "link").write_text("other")
+        Path(new, "second").write_text("other")
     for _ in range(2):
         with pytest.raises(OSError, match="-H") as caught, volgraph.open_sync(Posix("a", directory=str(new))):
             pass
         assert caught.value.errno == errno.EUCLEAN
-        assert {(new / name).stat().st_nlink for name in ("one", "twin", "link")} == {1}
+        assert "/second " in str(caught.value)
+        assert {(new / name).stat().st_nlink for name in ("one", "twin", "second")} == {1}

@@ -26,7 +26,7 @@ from volgraph.translators.common.parking import PARKING_GFID, parse_parked_name
 
 from .brick import LINK_REFUSED, Brick
 from .handles import NEW, handle_name
-from .paths import NOWHERE, READ_DIRECTORY, READ_FILE, Place, is_at, itself, where
+from .paths import NOWHERE, READ_FILE, Place, is_at, itself, list_directory, where
 from .recovery import all_handles
 from .space import FULL
 lazy from .sidecar import SidecarMetadata
@@ -199,9 +199,9 @@ def _files_by_contents(
         if contents not in twins:
             unmatched.update({name.place: name for name in group})
             continue
-        matched = _match_twins(group, twins[contents], places)
-        if matched is None or (contents.digest is None and len(matched) < len(group)):
-            raise _refused(brick, directory, group[0], "cannot be told apart from other files")
+        matched = _match_twins(group, twins[contents], places, is_readable=contents.digest is not None)
+        if isinstance(matched, Name):
+            raise _refused(brick, directory, matched, "cannot be told apart from other files")
         files.update(matched)
     for gfid, st in handles.items():  # a file that was written between the copies of its name and its handle
         changed = unmatched.get(places[gfid])
@@ -211,9 +211,12 @@ def _files_by_contents(
 
 
 def _match_twins(
-    names: Sequence[Name], handles: Mapping[Gfid, os.stat_result], places: Mapping[Gfid, Place]
-) -> Files | None:
-    """Assign names to handles, all with equal contents, by attributes and then by location. None if ambiguous."""
+    names: Sequence[Name], handles: Mapping[Gfid, os.stat_result], places: Mapping[Gfid, Place], is_readable: bool
+) -> Files | Name:
+    """Assign names to handles, all with equal contents, by attributes and then by location.
+
+    If that is not certain, return an ambiguous name instead.
+    """
     if len(names) == len(handles) == 1:
         return {gfid: list(names) for gfid in handles}
     by_attributes: dict[tuple[int, int], set[Gfid]] = defaultdict(set)
@@ -229,10 +232,11 @@ def _match_twins(
         elif len(candidates) != 1:  # none if the copy has not preserved mtimes
             candidates = by_place[name.place] & candidates if candidates else by_place[name.place]
         if len(candidates) != 1:
-            return None
+            return name
         files[next(iter(candidates))].append(name)
-    has_links, has_nameless = len(files) < len(names), len(files) < len(handles)
-    return None if has_links and has_nameless else files  # such a link may be the name of the nameless file
+    links = [name for _, *others in files.values() for name in others]
+    has_nameless = len(files) < len(handles)  # a link may be the name of such a file
+    return links[0] if links and (has_nameless or not is_readable) else files
 
 
 # --- both kinds -------------------------------------------------------------------------------------------------------
@@ -260,11 +264,7 @@ def _walk(brick: Brick, before_listing: Callable[[Gfid], None]) -> Iterator[Name
 def _entries(brick: Brick, parent: Gfid) -> list[bytes]:
     if parent == PARKING_GFID:
         return list(brick.parking.names.values())
-    fd = brick.disk.open(b".", READ_DIRECTORY, dir_fd=brick.directory(parent))
-    try:
-        return [name for name in sorted(map(os.fsencode, brick.disk.listdir(fd))) if (parent, name) != NOWHERE]
-    finally:
-        brick.disk.close(fd)
+    return [name for name in sorted(list_directory(brick.disk, brick.directory(parent))) if (parent, name) != NOWHERE]
 
 
 @contextmanager

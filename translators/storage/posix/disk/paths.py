@@ -45,6 +45,15 @@ def link_to(fd: int) -> bytes:
     return b"/proc/self/fd/%d" % fd
 
 
+def list_directory(disk: Disk, dir_fd: int | None, path: bytes = b".") -> list[bytes]:
+    """Return the names in a directory. It is opened again, so the position of `dir_fd` does not change."""
+    fd = disk.open(path, READ_DIRECTORY, dir_fd=dir_fd)
+    try:
+        return [os.fsencode(name) for name in disk.listdir(fd)]
+    finally:
+        disk.close(fd)
+
+
 @define(eq=False)
 class Found:
     """An object of the brick, which system calls reach as `name` relative to the open directory `dir_fd`.

@@ -25,8 +25,8 @@ from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Gfid, fail
 from volgraph.graph.logs import best_effort, get_logger
 
 from .handles import sync_directory
-from .paths import READ_FILE, Found, Place, is_gone
-from .set_aside import SetAsideBrick, copy_contents, list_directory
+from .paths import READ_FILE, Found, Place, is_gone, list_directory
+from .set_aside import SetAsideBrick, copy_contents
 from .space import Reserve
 
 log = get_logger("posix")

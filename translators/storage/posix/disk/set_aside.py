@@ -20,7 +20,7 @@ from volgraph.graph.runtime.syscalls import Disk
 
 from .handles import sync_directory
 from .parking import Parking, ParkingBrick
-from .paths import NOWHERE, READ_DIRECTORY, Found, link_to
+from .paths import NOWHERE, Found, link_to, list_directory
 from .records import StampTable
 
 log = get_logger("posix")
@@ -29,14 +29,6 @@ DIRECTORY = b"volgraph.set-aside"
 COPY_BYTES = 1 << 20
 OUT_OF_BAND = "directly on the brick"
 REPLICATION_XATTRS = ("trusted.afr.", "trusted.glusterfs.", "trusted.volgraph.")
-
-
-def list_directory(disk: Disk, dir_fd: int, path: bytes) -> list[bytes]:
-    fd = disk.open(path, READ_DIRECTORY, dir_fd=dir_fd)
-    try:
-        return [os.fsencode(name) for name in disk.listdir(fd)]
-    finally:
-        disk.close(fd)
 
 
 def copy_contents(disk: Disk, source: int, dir_fd: int, path: bytes) -> None:

@@ -15,7 +15,7 @@ from volgraph.graph import Gfid, fail
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators.common.parking import PARKING_GFID
 
-from .paths import READ_DIRECTORY, Place, exists
+from .paths import Place, exists, list_directory
 
 PROBE = ".volgraph-Probe-\N{LATIN SMALL LETTER E WITH ACUTE}".encode()
 """A name with both cases and a composed character."""
@@ -107,12 +107,8 @@ class Spellings:
 
     def _list(self, parent: Gfid, dir_fd: int) -> Listing:
         names: dict[str, set[bytes]] = {}
-        fd = self.disk.open(b".", READ_DIRECTORY, dir_fd=dir_fd)
-        try:
-            for name in map(os.fsencode, self.disk.listdir(fd)):
-                names.setdefault(_folded(name), set()).add(name)
-        finally:
-            self.disk.close(fd)
+        for name in list_directory(self.disk, dir_fd):
+            names.setdefault(_folded(name), set()).add(name)
         if len(self._listings) >= LISTINGS_MAX:
             self._listings.clear()
         listing = self._listings[parent] = Listing(names, time.monotonic() + LISTING_SECONDS)
