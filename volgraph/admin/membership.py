@@ -109,17 +109,26 @@ async def accept(graph: Graph, name: str, join: bool = False, anyway: bool = Tru
         refuse_site(graph.nodes, name)
         await _refuse_if_behind_server(graph, name, "accept")
         raise _unknown(name, _children(graph))
-    await _format_blank_replicas(graph, name)
+    replica = graph.node(name)
+    mirrors = [mirror for mirror in mirrors_in(graph.nodes) if replica in mirror.children]
+    await _examine_disks(graph, [replica, *mirrors])
     if join:
-        _require_mergeable(graph.node(name))
-    if not anyway:
-        for cluster in parents:
-            await _guard(
-                partial(cluster.check_accept, name), f"{name} is not accepted", _unchecked_anyway("accept", name)
-            )
-    for disk in find_all(children_first(graph.node(name)), LocalDisk).values():
-        await disk.accept_new_disk()
-    await _settle(graph.node(name))
+        _require_mergeable(replica)
+    was_offline = replica.state is not State.UP
+    is_blank = was_offline and bool(_blank_disks(replica))
+    if unused := [mirror for mirror in mirrors if is_blank and not _has_used_replica(mirror)]:
+        _require_new_mirrors(graph, unused, name)
+    else:
+        if is_blank:
+            await _check_blank(parents, replica)
+        await _check_accept(parents, name, anyway)
+    await _open_disks(replica, may_format=is_blank)
+    for mirror in unused:
+        await _settle(mirror)
+        if _blank_disks(mirror):  # it is initialized when its last disk is accepted
+            return HealReport()
+    if was_offline:  # an ejected replica has shown its disk only now
+        await _check_accept(parents, name, anyway)
     report = HealReport()
     for cluster in parents:
         report.add(await cluster.accept_member(name, join))
@@ -129,24 +138,64 @@ async def accept(graph: Graph, name: str, join: bool = False, anyway: bool = Tru
     return report
 
 
-async def _format_blank_replicas(graph: Graph, name: str) -> None:
-    """Bring the blank local bricks of a replica's mirror online, where they are quarantined.
+async def _check_blank(clusters: Iterable[Membership], replica: Translator) -> None:
+    _require_wholly_new(replica)
+    for cluster in clusters:
+        await cluster.check_blank(replica.name)
 
-    The mirror's checks must see them all, since several lost disks may have been a majority. Raise ENOTCONN if no
-    replica could fill them: they would become a new, empty mirror.
+
+async def _check_accept(clusters: Iterable[Membership], name: str, anyway: bool) -> None:
+    if anyway:
+        return
+    for cluster in clusters:
+        await _guard(partial(cluster.check_accept, name), f"{name} is not accepted", _unchecked_anyway("accept", name))
+
+
+async def _open_disks(replica: Translator, may_format: bool) -> None:
+    """Bring the local disks of a replica online. This is the first step of `accept` that writes."""
+    for node, disk in find_all(children_first(replica), LocalDisk).items():
+        if may_format or not _has_problem(node, Code.BLANK):
+            await disk.accept_new_disk()
+    await _settle(replica)
+
+
+async def _examine_disks(graph: Graph, tops: Iterable[Translator]) -> None:
+    """Bring the state of the local disks below these nodes up to date. One may have been changed a moment ago."""
+    disks = find_all([node for top in tops for node in children_first(top)], LocalDisk)
+    for node, disk in disks.items():
+        disk.check_location()
+        if node.state is not State.UP:
+            await disk.check_now()
+    with anyio.move_on_after(SETTLE_SECONDS):  # a brick releases its former directory before it examines the new one
+        while any(_has_problem(node, Code.REPLACED) for node in disks):
+            await graph.next_change()
+
+
+def _blank_disks(top: Translator) -> list[Translator]:
+    return [node for node in find_all(children_first(top), LocalDisk) if _has_problem(node, Code.BLANK)]
+
+
+def _require_new_mirrors(graph: Graph, unused: Iterable[Translator], name: str) -> None:
+    """Raise ENOTCONN unless these mirrors, which have no used replica online, are meant to be initialized.
+
+    They are if a mirror above can fill them, or if the operator is creating them. Otherwise the disks of an existing
+    mirror may be unmounted, and their mount points would become an empty one.
     """
     above = [mirror for mirror in mirrors_in(graph.nodes) if name in (node.name for node in children_first(mirror))]
-    for mirror in (each for each in above if name in (child.name for child in each.children)):
-        offline = [node for child in mirror.children if child.state is not State.UP for node in children_first(child)]
-        blank = [disk for node, disk in find_all(offline, LocalDisk).items() if _has_problem(node, Code.BLANK)]
-        if not blank:
-            continue
+    for mirror in unused:
         if not (any(map(_has_used_replica, above)) or _is_being_created(mirror)):
             fact = f"{name} cannot be filled: no replica of {mirror.name} has its disk"
             raise refusal(errno.ENOTCONN, fact, Remedy.run("for the next step", "status"))
-        for disk in blank:
-            await disk.accept_new_disk()
-        await _settle(mirror)
+
+
+def _require_wholly_new(replica: Translator) -> None:
+    """Raise ENOTCONN if a cluster at or below an offline replica has kept a disk. It must accept the blank ones."""
+    for cluster in find_all(children_first(replica), Membership):
+        blank = [child.name for child in cluster.children if child.state is not State.UP and _blank_disks(child)]
+        if blank and _has_used_replica(cluster):
+            fact = f"{replica.name} is not accepted: only some disks of {cluster.name} are blank"
+            steps = [Remedy.run(f"if {each} has a new disk", "accept", each) for each in blank]
+            raise refusal(errno.ENOTCONN, fact, Remedy("if they are not mounted, mount them"), *steps)
 
 
 def _has_used_replica(mirror: Translator) -> bool:

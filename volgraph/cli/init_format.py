@@ -1,6 +1,7 @@
 """Formatting the local bricks of a spec. Those that `init` writes have `auto-format off`, so nothing else does that."""
 
 import argparse
+import errno
 import os
 from collections.abc import Iterable
 
@@ -8,10 +9,12 @@ from volgraph.graph import Graph
 from volgraph.graph.admin import STATE_DIRECTORY, find_all
 from volgraph.graph.runtime.brick_record import BrickRecord, Formattable
 from volgraph.graph.runtime.syscalls import Disk
+from volgraph.graph.status import Remedy, refusal
 from volgraph.translators.common.mountpoints import create_on_empty_disk
 
 from ..opening import graph_of
 from .common import UsageError
+from .init_local import check_no_nested_mount, has_files
 
 
 def record_of(spec: str) -> BrickRecord | None:
@@ -50,5 +53,19 @@ async def format_new_disks(args: argparse.Namespace) -> list[str]:
         if name not in known:
             raise UsageError(f"{args.spec} has no local brick '{name}'", f"use one of {', '.join(known)}")
     blank = {name: directory for name, directory in blank_bricks(graph).items() if name in (args.members or known)}
+    for directory in blank.values():
+        _require_empty(directory)
     await format_bricks(args.spec, blank, is_new_disk=True)
     return [*blank.values()]
+
+
+def _require_empty(directory: str) -> None:
+    """Raise EXDEV or ENOTEMPTY unless a directory is empty. A mirror would merge its files without asking."""
+    if has_files(directory):
+        check_no_nested_mount(directory)
+        raise refusal(
+            errno.ENOTEMPTY,
+            f"{directory} has files, so it is not a new disk",
+            Remedy("if it is the wrong disk, or the right one is not mounted, mount the right one"),
+            Remedy(f"otherwise move the files out of {directory}, repeat this command, and copy them into the volume"),
+        )

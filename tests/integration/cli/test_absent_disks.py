@@ -4,6 +4,7 @@ import errno
 import os
 import shutil
 import subprocess
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ import volgraph
 from tests.support.commands import VOLGRAPH, command, run_printed
 from tests.support.gluster.volfiles import volume
 from tests.support.init import FILES, files_in, fill, remote, serving, snapshot, succeeds
+from tests.support.sharing.client_processes import client_process
 from tests.support.status import printed_commands
 from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph.sharing.successor import LAUNCHED_VARIABLE
@@ -84,8 +86,7 @@ def test_blank_directories_are_refused_until_the_disks_return(stack, author):
             pass
         assert caught.value.errno in (errno.ENOTCONN, errno.ENODEV)
     for words in ("status", "m.vol"), ("ls", "m.vol:/"), ("heal", "m.vol"), ("accept", "m.vol", "a"):
-        if (stack, words[0]) != ("pool", "accept"):
-            assert command(*words).returncode == 1
+        assert command(*words).returncode == 1
     assert command("init", "--resume", "m.vol").returncode != 0
     succeeds("check", "m.vol")
     assert snapshot() == before
@@ -118,13 +119,113 @@ def test_accept_formats_a_new_disk(stack, author):
     succeeds("status", "--check", "m.vol")
 
 
-def test_accepting_a_majority_of_new_disks_needs_anyway():
+def refused(*words):
+    """Return the hints of a command that must fail, and leave every mount point bare."""
+    bare = [name for name in os.listdir() if os.path.isdir(name) and not os.path.exists(f"{name}/.glusterfs")]
+    before = [os.listdir(name) for name in bare]
+    done = command(*words)
+    assert (done.returncode, [os.listdir(name) for name in bare]) == (1, before), done.stdout + done.stderr
+    return printed_commands(done.stdout + done.stderr)
+
+
+def test_refused_accepts_do_not_turn_mount_points_into_a_new_mirror():
     create("mirror", "init")
-    unmount("a", "b")
-    assert "volgraph accept --anyway m.vol a" in hinted("accept", "m.vol", "a")
-    command("accept", "--anyway", "m.vol", "a")
-    succeeds("accept", "--anyway", "m.vol", "b")
+    unmount("b", "c")
+    refused("accept", "m.vol", "b")
+    unmount("a")
+    mount("b")
+    refused("accept", "m.vol", "a")
+    unmount("b")
+    refused("accept", "--anyway", "m.vol", "a")
+    refused("cp", "m.vol", "m.vol:/new")
+    mount(*"abc")
+    assert succeeds("cat", "m.vol:/f") == "data"
+
+
+@pytest.mark.parametrize("has_owner", [False, True], ids=["alone", "running owner"])
+def test_majority_of_new_disks_is_accepted_one_by_one_with_anyway(has_owner):
+    create("mirror", "init")
+    with client_process(os.path.abspath("m.vol")) if has_owner else nullcontext():
+        unmount("a", "b")
+        assert refused("accept", "m.vol", "a") == ["volgraph accept --anyway m.vol a"]
+        command("accept", "--anyway", "m.vol", "a")
+        assert not os.listdir("b")
+        assert "volgraph accept m.vol b" in hinted("status", "m.vol")
+        succeeds("accept", "--anyway", "m.vol", "b")
+        succeeds("status", "--check", "m.vol")
+    assert files_in("a")["f"] == files_in("b")["f"] == "data"
+
+
+def test_new_disk_of_a_pair_is_accepted_through_a_running_owner():
+    create("pair", "init")
+    with client_process(os.path.abspath("m.vol")):
+        unmount("b")
+        succeeds("accept", "m.vol", "b")
+    assert files_in("b")["f"] == "data"
+
+
+@pytest.mark.parametrize("strict", ["on", "off"])
+def test_accept_formats_nothing_while_a_sibling_may_have_newer_files(strict):
+    write_spec("mirror")
+    Path("m.vol").write_text(Path("m.vol").read_text().replace("/afr", f"/afr\noption strict-writes {strict}"))
+    succeeds("mkdir", "m.vol:/d")
+    unmount("b")
+    os.rename("c", "c.disk")
+    refused("accept", "--anyway", "m.vol", "b")
+
+
+def test_hints_fill_the_new_disk_of_a_mirror_that_does_not_identify_its_disks():
+    write_spec("mirror")
+    Path("m.vol").write_text(Path("m.vol").read_text().replace("/afr", "/afr\noption known-children off"))
+    with volgraph.open_sync("m.vol") as vol:
+        vol.put("/f", b"data")
+    unmount("b")
+    for hint in refused("accept", "m.vol", "b"):
+        run_printed(hint)
     assert files_in("a") == files_in("b") == {"f": "data"}
+
+
+def test_accept_does_not_format_a_directory_with_files():
+    create("mirror", "init")
+    unmount("b")
+    fill("b")
+    refused("accept", "--anyway", "m.vol", "b")
+
+
+def test_accept_does_not_format_a_replica_that_cannot_be_added_yet():
+    create("pair", "init")
+    added = "".join(volume(name, "storage/posix", {"directory": name, "auto-format": "off"}) for name in "cd")
+    Path("m.vol").write_text(added + Path("m.vol").read_text().replace("subvolumes a b", "subvolumes a b c d"))
+    os.mkdir("c")
+    os.mkdir("d")
+    refused("accept", "--anyway", "m.vol", "c")
+
+
+def test_accept_of_a_mirror_leaves_its_blank_replicas_to_it():
+    succeeds("init", "--pool", "--replicas", "3", "m.vol", *"abcdef")
+    unmount("d", "e")
+    assert refused("accept", "m.vol", "mirror2") == [f"volgraph accept m.vol {name}" for name in "de"]
+    for name in "de":
+        command("accept", "--anyway", "m.vol", name)
+    succeeds("status", "--check", "m.vol")
+
+
+STACKS_WITH_A_SURVIVOR = [("pair", "a"), ("pair", "b"), ("mirror", "ab"), ("mirror", "bc"), ("pool", "an")]
+
+
+@pytest.mark.parametrize(("stack", "lost"), STACKS_WITH_A_SURVIVOR)
+def test_hints_replace_the_blank_disks_without_a_loop(stack, lost):
+    create(stack, "operator")
+    unmount(*lost)
+    followed, hints = [], hinted("status", "m.vol")
+    while steps := [hint for hint in hints if hint.split()[1] in ("accept", "adopt")]:
+        followed.append(steps[0])
+        assert len(followed) <= 2 * len(lost), followed  # a disk may need `--anyway`, and a namespace a second `adopt`
+        done = command(*steps[0].split()[1:])
+        anyway = [hint for hint in printed_commands(done.stdout + done.stderr) if "--anyway" in hint]
+        hints = anyway or hinted("status", "m.vol")
+    assert all(os.path.isdir(f"{name}/.glusterfs") for name in lost)
+    succeeds("status", "--check", "m.vol")
 
 
 def test_accept_formats_the_only_disk_of_a_pool():
@@ -143,17 +244,20 @@ def test_accept_formats_all_disks_of_a_mirror_in_a_pool():
     succeeds("status", "--check", "m.vol")
 
 
-def test_accept_formats_the_second_disk_of_a_new_mirror_in_a_pool():
+@pytest.mark.parametrize("new", ["b", "bc"])
+def test_accept_formats_the_further_disks_of_a_new_mirror_in_a_pool(new):
     succeeds("init", "--pool", "m.vol", "a")
-    os.mkdir("b")
-    added = volume("b", "storage/posix", {"directory": "b", "auto-format": "off"}) + volume(
-        "both", "cluster/afr", {}, *"ab"
-    )
+    added = "".join(volume(name, "storage/posix", {"directory": name, "auto-format": "off"}) for name in new)
+    added += volume("both", "cluster/afr", {}, "a", *new)
     text = Path("m.vol").read_text().replace("subvolumes a", "subvolumes both")
     Path("m.vol").write_text(text.replace("volume pool", f"{added}volume pool"))
-    assert "volgraph accept m.vol b" in hinted("status", "m.vol")
-    command("accept", "m.vol", "b")
-    assert os.path.isdir("b/.glusterfs")
+    for name in new:
+        os.mkdir(name)
+    for name in new:
+        assert not os.listdir(name)
+        assert f"volgraph accept m.vol {name}" in hinted("status", "m.vol")
+        command("accept", "m.vol", name)
+        assert os.path.isdir(f"{name}/.glusterfs")
 
 
 @both_authors
@@ -286,6 +390,16 @@ def test_new_disk_refuses_other_arguments(words):
     unmount(*create("pair", "operator"))
     assert command("init", "--new-disk", *words).returncode == 2
     mount("a", "b")
+
+
+def test_new_disk_formats_nothing_if_a_directory_has_files():
+    unmount(*create("pair", "init"))
+    fill("b")
+    refused("init", "--new-disk", "m.vol")
+    assert "move the files out of" in command("init", "--new-disk", "m.vol").stderr
+    shutil.rmtree("b")
+    os.makedirs("b/lost+found")
+    run_printed(NEW_DISK)
 
 
 # --- hints after init -------------------------------------------------------------------------------------------------

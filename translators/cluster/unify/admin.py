@@ -238,6 +238,9 @@ class UnifyAdmin(Diagnosable, Healable, Checkable, Membership, Rebalancing):
     async def prepare_eject(self, name: str) -> None:
         """Any child may go: its files are unavailable until it returns, and the backlog records what it misses."""
 
+    async def check_blank(self, name: str) -> None:
+        await membership.require_usable_namespace(self._members)
+
     async def accept_member(self, name: str, join: bool) -> HealReport:
         """Use the disk that is now at this child, although it is not the expected one.
 

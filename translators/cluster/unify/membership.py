@@ -330,6 +330,14 @@ def _wrong_disk(name: str, quarantine: Quarantine) -> OSError:
     return problems.as_error(errno.EINVAL, attrs.evolve(problem, message=f"cannot use {name}: {problem.message}"))
 
 
+async def require_usable_namespace(members: Members) -> None:
+    """Raise the error with which `accept` would refuse any disk. This writes nothing."""
+    if members.namespace.state is not State.UP:
+        fact = f"{members.name} cannot accept a disk while its namespace {members.namespace.name} is offline"
+        raise refusal(errno.ENOTCONN, fact, Remedy.run("for the next step", "status"))
+    await _refuse_older_namespace(members, await _read(members))
+
+
 async def accept(members: Members, name: str) -> None:
     """Use the disk that is now at child `name`, at the operator's request. The previous disk's files are lost."""
     async with membership_locked(members):

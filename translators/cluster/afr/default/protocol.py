@@ -15,13 +15,14 @@ from .heal.daemon import HealDaemon
 from .heal.outdated import watch
 from .heal.repairs import CallerRepairs
 from .read.inode_read import settle_inode
+from .reconfigure import accept, clear_disk_blame, require_removable, take_out
 from .state import DefaultMirror, DefaultState, ListingCache
 from .tombstones import may_be_removed, require_existing
 from .txn.eager_lock import OpenTransactions
+lazy from ..mirror.membership.reconfigure import require_clients_ready
 lazy from .admin import RequestedHeal, remaining_without, require_complete_replica
 lazy from .heal.conflicts import backlog_of, with_versions
 lazy from .heal.lost_files import LostEntry, copies_elsewhere, lost_behind_servers, prepare_discard, recover_lost_files
-lazy from .reconfigure import accept, clear_disk_blame, require_removable, take_out
 
 
 class DefaultProtocol(DefaultState):
@@ -105,6 +106,9 @@ class DefaultProtocol(DefaultState):
         if replica in self._afr.replicas.up:
             await require_complete_replica(self._afr, replica)
         await self._afr.rest()
+
+    async def check_blank(self, replica: int, sources: frozenset[int]) -> None:
+        await require_clients_ready(self._afr, replica, sources)
 
     async def accept(self, replica: int, sources: frozenset[int], join: bool) -> None:
         await accept(self._afr, replica, sources, join)

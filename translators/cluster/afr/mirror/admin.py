@@ -34,7 +34,8 @@ from .heal.throttle import ScrubThrottle
 from .members import Reject
 from .membership.histories import forget_history, other_histories, require_healed_histories
 from .membership.last_use import last_change
-from .membership.reconfigure import Foreign, ForeignDisk, files
+from .membership.markers import require_matching_mode
+from .membership.reconfigure import Foreign, ForeignDisk, files, resync_sources, unformatted
 from .tiebreaker import waiting_for_peer
 from .trigger import HealTrigger
 
@@ -202,6 +203,20 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
     async def prepare_eject(self, name: str) -> None:
         await self.afr.protocol.prepare_eject(self.afr.replicas.names.index(name))
 
+    async def check_blank(self, name: str) -> None:
+        afr, child = self.afr, self.afr.replicas.names.index(name)
+        await afr.quiet()
+        if not afr.monitor.checking:
+            raise refusal(
+                errno.EINVAL,
+                f"{name} is not accepted: {afr.name} does not identify its disks (option known-children)",
+                Remedy.run(f"only if {name} has a new disk", "init", "--new-disk", name),
+                Remedy.run("then, to fill it", "scrub"),
+            )
+        _require_known_name(afr, name)
+        require_matching_mode(afr)
+        await afr.protocol.check_blank(child, resync_sources(afr, child, afr.protocol.can_forget))
+
     async def check_accept(self, name: str) -> None:
         await _require_no_older_replicas(self.afr, name)
         for problem in diagnose(self.afr):
@@ -268,10 +283,21 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
 # --- checks before a disk is accepted ---------------------------------------------------------------------------------
 
 
+def _require_known_name(afr: Assembly, name: str) -> None:
+    """Raise ENODATA if the other roots do not show which stored mirror is to fill the blank replica `name`."""
+    ambiguity = afr.monitor.ambiguity
+    for problem in diagnose(afr):
+        if ambiguity is not None and problem.code == Reject.UNKNOWN_NAME:
+            afresh = Remedy.run("only to start a new mirror, before you repeat this", "init", "--new-disk", name)
+            remedies = (*problem.remedies, afresh) if ambiguity.may_be_new else problem.remedies
+            raise refusal(errno.ENODATA, f"{name} is not accepted: {problem.node}: {problem.message}", *remedies)
+
+
 async def _require_no_older_replicas(afr: Assembly, name: str) -> None:
     """Raise ENODATA if other replicas (with `replicate`, some files) lack changes that only the former disk has."""
     older = await afr.older_than(name)
-    if not older and afr.replicas.up and name in afr.kept_out and not afr.wanted_copies.everywhere:
+    is_replaced = name in afr.kept_out or name in map(afr.replicas.name_of, unformatted(afr))
+    if not older and afr.replicas.up and is_replaced and not afr.wanted_copies.everywhere:
         left = (await afr.protocol.remaining_without(name)).incomplete
         paths = sorted({host.fsdecode(path) for paths in left.values() for path in paths})
         older = paths if len(paths) <= PATHS_SHOWN else [*paths[:PATHS_SHOWN], f"{len(paths) - PATHS_SHOWN:,} more"]
@@ -296,7 +322,7 @@ def _require_own_place(afr: Assembly, name: str) -> None:
     if (
         local == [name] != [former]
         and not afr.pending_names
-        and names.index(name) in afr.replicas.members.rejected_as(Reject.BLANK)
+        and names.index(name) in afr.replicas.members.rejected_as(Reject.BLANK) | unformatted(afr)
     ):
         raise refusal(
             errno.ENODATA,

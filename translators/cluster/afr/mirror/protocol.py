@@ -190,6 +190,10 @@ class ReplicationProtocol(ABC):
     async def prepare_eject(self, replica: int) -> None:
         """Raise EBUSY unless the other replicas can serve every object. Release all eager locks."""
 
+    @abstractmethod
+    async def check_blank(self, replica: int, sources: frozenset[int]) -> None:
+        """Make the checks of `accept` for a replica that is not formatted yet. This writes nothing."""
+
     def check_accept(self, name: str) -> None:
         """Raise ENODATA if replacing this replica's disk may lose changes, in a way that the mirror cannot see."""
         return
