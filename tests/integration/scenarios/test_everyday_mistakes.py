@@ -56,7 +56,7 @@ def test_different_spec_paths_refer_to_the_same_volume(run: Run, tmp_path: Path)
     assert Path("p.vol:/here.jpg").read_bytes() == b"photo"
 
 
-def test_mv_hint_works_for_conflict_copy_of_long_name(run: Run) -> None:
+def test_fetch_hint_works_for_conflict_copy_of_long_name(run: Run) -> None:
     name = "x" * 240 + "END.jpg"
     for disk, data, time in (("b", b"older", 1_000), ("a", b"newer", 2_000)):
         with without(disk) as vol:
@@ -66,9 +66,9 @@ def test_mv_hint_works_for_conflict_copy_of_long_name(run: Run) -> None:
 
     output = run("versions", "p.vol")[1]
     assert "newer than" not in output
-    (move,) = (line for line in printed_commands(output) if line.startswith("volgraph mv "))
-    assert run(*shlex.split(move)[1:])[0] == 0
-    assert Path("a", name).read_bytes() == b"older"
+    (fetch,) = (shlex.split(line) for line in printed_commands(output) if line.startswith("volgraph cp "))
+    assert run(*fetch[1:])[0] == 0
+    assert (Path(fetch[-1]).read_bytes(), Path("a", name).read_bytes()) == (b"older", b"newer")
 
 
 def test_directory_rename_cycle_fails_with_eio_until_healed() -> None:

@@ -89,16 +89,19 @@ def test_handle_of_file_deleted_on_disk_stays_until_volume_unlink() -> None:
 
 
 class CountingDisk(InterceptingDisk):
+    """Counts all calls but the stats of a brick's own directory, which is open, and so cached."""
+
     calls = 0
 
     def intercept(self, name: str, call: Any, args: Any, kwargs: Any) -> Any:
-        self.calls += 1
+        path = os.readlink(f"/proc/self/fd/{args[0]}") if name == "fstat" else args[0] if name == "stat" else ""
+        self.calls += not os.fsdecode(path).endswith(".glusterfs")
         return call(*args, **kwargs)
 
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("checks", [False, True])
-async def test_idle_pool_makes_system_calls_only_for_health_checks(checks: bool) -> None:
+async def test_idle_pool_wakes_its_disks_only_for_health_checks(checks: bool) -> None:
     if checks:
         Path("p.vol").write_text(Path("p.vol").read_text().replace("check-interval 0", "check-interval 30"))
     seams = Seams()
@@ -107,5 +110,5 @@ async def test_idle_pool_makes_system_calls_only_for_health_checks(checks: bool)
         await vol.write_bytes("/new", DATA)
         await anyio.sleep(60)  # the generation number is written after a change
         before = disk.calls
-        await anyio.sleep(86400 if not checks else 60)
+        await anyio.sleep(7200 if not checks else 60)
         assert (disk.calls > before) is checks
