@@ -5,6 +5,7 @@ import os
 import re
 import signal
 import struct
+import subprocess
 from contextlib import ExitStack, closing, contextmanager
 
 import pytest
@@ -247,6 +248,25 @@ def test_recovery_prefers_and_renews_released_receipt(release, tmp_path):
 
     assert (tmp_path / "a/f").read_bytes() == b"interrupted"
     assert os.getxattr(tmp_path / "a/f", key)[-16:] == receipt[-16:], "the id of the hold"
+
+
+# --- copies of bricks -------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("metadata", ["auto", "sidecar"])
+@first_and_last("0.6.0")
+def test_released_bricks_that_were_copied_without_hard_links_get_them_back(release, tmp_path, metadata):
+    (old := tmp_path / "old").mkdir()
+    spec = STRICT.create(old, metadata)
+    release.play(session(spec, [("mkdir", "/d"), ("write_bytes", "/f", b"data"), ("link", "/f", "/d/g")]))
+    subprocess.run(["rsync", "-aAX", f"{old}/", tmp_path / "new"], check=True)
+    moved = tmp_path / "new" / spec.name
+    moved.write_text(spec.read_text().replace(str(old), str(moved.parent)))
+
+    with volgraph.open_sync(moved) as vol:
+        vol.write_bytes("/f", b"new")
+        assert (vol.read_bytes("/d/g"), vol.stat("/f").st_nlink) == (b"new", 2)
+        assert vol.scrub().clean
 
 
 # --- write-intent marks -----------------------------------------------------------------------------------------------
