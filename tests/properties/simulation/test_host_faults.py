@@ -81,7 +81,7 @@ def test_plans_contain_exactly_the_selected_faults():
     def drawn(kinds):
         return {fault.what for seed in range(50) for fault in draw_host_faults(seed, TREES["sites"], kinds)}
 
-    assert drawn("all") >= OF_HOSTS
+    assert drawn("all") >= OF_HOSTS - {Go.SHORT_NAMES}  # no random workload has a long name
     assert drawn(["hung-disk", "failed-sync"]) == {Go.HANG, Go.FAIL_WRITEBACK, Go.EVICT, Go.CURED, Go.LATENCY}
     assert not drawn(())
 
