@@ -6,7 +6,6 @@ from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager
 from functools import wraps
 from random import Random
 from typing import Any
-from unittest import mock
 from unittest.mock import patch
 
 import anyio
@@ -30,7 +29,6 @@ from tests.support.rules import blame_mirror
 from volgraph.graph import FOPS
 from volgraph.testing import SimNetwork
 from volgraph.translators import Afr, Memory
-from volgraph.translators.cluster.afr.mirror.membership import generations
 
 SHAPES = ("flat", "tree")
 STRICT_SHAPES = {"flat strict": "flat", "strict tree": "relayed"}
@@ -91,8 +89,7 @@ async def _operations(shape: str, replicas: int) -> Figures:
     """Count the fops, round trips and bytes of single operations, on equal links of unlimited bandwidth."""
     network = SimNetwork(SEED, delay=(ONE_WAY_SECONDS, ONE_WAY_SECONDS))
     fops_per_leaf, round_trips = {}, {}
-    # A generation costs a few fops each minute, which would be charged to whichever operation it follows.
-    with _counting_brick_fops() as fops, mock.patch.object(generations, "PAUSE_SECONDS", 3600):
+    with _counting_brick_fops() as fops:
         async with _volume(shape, replicas, network) as volume:
             for name, operation in OPERATIONS.items():
                 fops.clear()

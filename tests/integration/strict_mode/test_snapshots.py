@@ -11,7 +11,7 @@ from tests.support.simulation.silence import servers
 from tests.support.simulation.snapshots import NEW, change, contents, require_repaired, settled, work
 from volgraph.graph import ROOT_GFID
 from volgraph.testing import run
-from volgraph.translators.cluster.afr.mirror.membership.generations import PAUSE_SECONDS
+from volgraph.translators.cluster.afr.mirror.membership.generations import STRICT_PAUSE_SECONDS
 from volgraph.translators.storage.recent import CHECKPOINT_SECONDS, WHOLE_WORD, WORDS
 
 pair_and_three = pytest.mark.parametrize("names", ["ab", "abc"])
@@ -28,7 +28,7 @@ def test_no_read_has_the_contents_of_the_snapshot(scenario):
 
 
 @pair_and_three
-@pytest.mark.parametrize("seconds", [PAUSE_SECONDS + 10, 20 * PAUSE_SECONDS])
+@pytest.mark.parametrize("seconds", [STRICT_PAUSE_SECONDS + 10, 20 * STRICT_PAUSE_SECONDS])
 def test_older_snapshot_is_quarantined_until_it_is_accepted(names, seconds):
     async def main():
         async with settled(names) as (cluster, vol):

@@ -10,6 +10,7 @@ import pytest
 
 import volgraph
 from benchmarks.simulation import SEED, SETTLE_SECONDS, simulate
+from tests.support.cluster.marks import unmark
 from volgraph.graph import Fd, Flock, Loc, LockType, walk
 from volgraph.testing import SimNetwork, simulated
 from volgraph.testing.simulation.cluster import BrickHost, to_brick
@@ -94,6 +95,7 @@ class Site:
                     await vol.mkdir(f"/{directory}")
                     for number in range(files):
                         await vol.write_bytes(f"/{directory}/old-{number}", b"old")
+        unmark(*bricks)  # as the clean stop of a posix brick does
         self._busy = bricks[0].store.root.names[b"0"].gfid
 
     async def start(self, names):

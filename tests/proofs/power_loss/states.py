@@ -232,6 +232,9 @@ class _DiskWithBootId(Disk):
     def __init__(self, boot: str) -> None:
         self._boot = boot
 
+    def mounting_id(self, fd: int) -> str:
+        return self.boot_id()
+
     def boot_id(self) -> str:
         return self._boot
 

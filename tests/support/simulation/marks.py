@@ -50,7 +50,7 @@ def auditing_marks():
 @contextmanager
 def small_marks(seconds=0.05, hastens_generations=True):
     """Give new stores frequent checkpoints and a mark for each copy, and new mirrors frequent generations."""
-    init, delays = RecentChanges.__init__, {"FIRST_SECONDS": seconds, "PAUSE_SECONDS": seconds}
+    init, delays = RecentChanges.__init__, {"FIRST_SECONDS": seconds, "STRICT_PAUSE_SECONDS": seconds}
 
     def exact(marks, dirty):
         init(marks, dirty)

@@ -8,7 +8,7 @@ from tests.proofs.mutants.detectors import require
 from tests.support.cluster.marks import revert, snapshot
 from tests.support.simulation.marks import small_marks
 from tests.support.simulation.silence import servers
-from volgraph.translators.cluster.afr.mirror.membership.generations import FIRST_SECONDS, PAUSE_SECONDS
+from volgraph.translators.cluster.afr.mirror.membership.generations import FIRST_SECONDS, STRICT_PAUSE_SECONDS
 from volgraph.translators.storage.recent import CHECKPOINT_SECONDS
 
 IDLE = {f"idle{number}": b"idle" for number in range(8)}
@@ -41,7 +41,7 @@ def stored(brick):
 
 async def next_generation(vol):
     """Return just after a generation, so that the next is a whole pause away."""
-    await anyio.sleep(2 * PAUSE_SECONDS)
+    await anyio.sleep(2 * STRICT_PAUSE_SECONDS)
     await vol.write_bytes("/busy", b"x")
     await anyio.sleep(FIRST_SECONDS + 1)
 

@@ -38,6 +38,10 @@ class RecordingDisk(Disk):
     def boot_id(self) -> str:
         return self._boot
 
+    def mounting_id(self, fd: int) -> str:
+        """Return one ID for each boot, whichever file system has the directory."""
+        return self._boot
+
     def file_id(self, fd: int) -> str:
         """Return no ID: a crash state is rebuilt in a new directory, which must not count as a copy."""
         return ""

@@ -76,7 +76,7 @@ log = get_logger("afr")
 # 3. It blames no other replica. If it does, it has a change that only this disk received.
 #
 # Any other file that differs from the volume's is saved as a conflict copy. That can include old files if the backup
-# was taken while the volume was in use, because the time of last use lags by up to a minute.
+# was taken while the volume was in use, because the time of last use lags by up to ten minutes.
 #
 # Most applications save a file by renaming a new one over it, so many names on such a disk refer to a different object
 # than in the volume. The same rule applies to those.

@@ -27,7 +27,6 @@ from volgraph.graph import ROOT_GFID, Call, ChildDown, ChildUp, Fd, Flock, Gfid,
 from volgraph.graph.xdata import MISSED_KEY
 from volgraph.testing import run, simulated
 from volgraph.translators import Client, Memory, Server
-from volgraph.translators.cluster.afr.mirror.membership import generations
 from volgraph.translators.common.missed_changes import LACKED, NOTHING, UNKNOWN, replica_tag, unpack
 
 GOLDEN = Path(__file__).with_name("afr_traces.txt")
@@ -48,7 +47,6 @@ class Trace:
         self.calls, self.names, numbers = [], {ROOT_GFID: "/"}, count(1)
         # Heals go in the order of gfids. These ascend, and do not depend on what else draws random numbers.
         monkeypatch.setattr(Seams, "new_gfid", lambda _: Gfid(next(numbers).to_bytes(4) + b"\x44" * 12))
-        monkeypatch.setattr(generations, "PAUSE_SECONDS", 600)  # only the first change is followed by a generation
         for fop in RECORDED:
             monkeypatch.setattr(Memory, fop, self._recording(fop, getattr(Memory, fop)))
 

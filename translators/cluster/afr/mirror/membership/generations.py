@@ -51,8 +51,10 @@ FIRST_SECONDS = 2.0
 """The minimum delay from a change to the next generation. A shorter-lived client advances only once, at exit."""
 BACK_SECONDS = 1.0
 """The delay from a replica's return to the next generation, since others may be returning too."""
-PAUSE_SECONDS = 60.0
+PAUSE_SECONDS = 600.0
 """The minimum interval between two generations triggered by changes."""
+STRICT_PAUSE_SECONDS = 60.0
+"""The same in a strict mirror, whose bricks keep their marks until the next generation."""
 
 
 def proves_rollback(witness: int, theirs: Sighting, child: int, own: Sighting) -> bool:
@@ -243,7 +245,7 @@ class Generations:
             return
         now = self._afr.seams.clock.monotonic()
         seconds = max(FIRST_SECONDS, self._not_before - now)
-        self._not_before = now + seconds + PAUSE_SECONDS
+        self._not_before = now + seconds + (STRICT_PAUSE_SECONDS if self._afr.mode.is_strict else PAUSE_SECONDS)
         self._schedule_advance(seconds)
 
     def came_up(self) -> None:
