@@ -162,9 +162,10 @@ def test_released_owner_lines_make_a_brick_suspect_only_after_a_power_loss(relea
     if event == "power loss":
         lose_power_on_disk(brick)
     assert owner_record(brick)["clean"] == ("1" if event == "stop" else "0")
+    may_be_remounted = event == "kill" and "mounting" not in owner_record(brick)  # 0.1.0 lacks the line
 
     with volgraph.open_sync(pair, top="a") as vol:
-        assert vol.graph.node("a").suspect == (event == "power loss")
+        assert vol.graph.node("a").suspect == (event == "power loss" or may_be_remounted)
         assert vol.read_bytes("/f") == b"data"
 
 

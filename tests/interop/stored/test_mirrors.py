@@ -254,7 +254,7 @@ def test_rename_interrupted_under_release_is_settled(release, layout, metadata, 
         assert (tmp_path / "n/.volgraph-journal").stat().st_size
 
     moved = {f"/t/{name}".replace(renamed, "/t/new").removeprefix("/t/"): data for name, data in files.items()}
-    succeed(run, "heal", spec)
+    succeed(run, "scrub" if release.version == FIRST else "heal", spec)  # 0.1.0 cannot show that its cache has lasted
     with volgraph.open_sync(spec) as vol:
         assert files_in_volume(vol) in (files, moved)
     assert_clean(run, spec, layout.replicas)
