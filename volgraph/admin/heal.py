@@ -14,6 +14,7 @@ from attrs import define, field, frozen
 from volgraph.graph import (
     NULL_GFID,
     ROOT_GFID,
+    ROOT_LOC,
     Call,
     Gfid,
     Graph,
@@ -25,7 +26,16 @@ from volgraph.graph import (
     fan_out,
     host,
 )
-from volgraph.graph.admin import Checkable, Following, Healable, SelfHealing, find_all, members_of, mirrors_in
+from volgraph.graph.admin import (
+    Checkable,
+    Following,
+    Healable,
+    LocalDisk,
+    SelfHealing,
+    find_all,
+    members_of,
+    mirrors_in,
+)
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.graph import written_nodes
 from volgraph.graph.healing import (
@@ -40,9 +50,13 @@ from volgraph.graph.healing import (
     Resolution,
     invalid_rule,
 )
+from volgraph.graph.logs import get_logger
+from volgraph.graph.status import Code
+from volgraph.graph.status.diagnosis import diagnose
 from volgraph.graph.status.probe import status_of
 from volgraph.graph.status.tree import nodes_of
 from volgraph.graph.walk import fill_heal_paths, fill_paths, listing
+from volgraph.graph.xdata import SUSPECT_KEY
 
 from ..errors import StrPath
 from ..vfs.attr_ops import VolumeAttributes
@@ -63,6 +77,10 @@ from .subtrees import Subtrees
 
 ROUNDS_MAX = 100
 """The limit on rounds, after which the rest stays pending. Healing one mirror can create work for another."""
+log = get_logger()
+
+MIRROR_KEYS = "trusted.afr.", "trusted.glusterfs.volume-id"
+"""The prefixes of the xattrs that a mirror or GlusterFS stores on the root of a replica."""
 PASSES_MAX = 3
 """The limit on passes over the servers of a tree. A pass is repeated only if the last one healed something."""
 
@@ -171,7 +189,27 @@ async def _heal(
     if verify:
         unused = [*offline_before, *_offline_children(graph), *_quarantined_children(graph)]
         report.add(HealReport(uncompared=[*rounds.uncompared, *unused]))
+        if scope is None and report.clean:
+            await _trust_unreplicated(graph)
     return report
+
+
+async def _trust_unreplicated(graph: Graph) -> None:
+    """End the suspect state of the bricks that no mirror can repair, after a clean scrub.
+
+    A mirror may be in another spec or on another host, so no brick is trusted if one has the keys of a mirror.
+    """
+    replicas = {node for mirror in mirrors_in(graph.nodes) for node in children_first(mirror)}
+    bricks = [node for node in find_all(graph.nodes, LocalDisk) if node not in replicas]
+    suspects = [brick for brick in bricks if any(problem.code == Code.SUSPECT for problem in diagnose(brick))]
+    call = Call(pid=-1)
+    for brick in bricks if suspects else ():
+        root = await brick.lookup(call.with_xdata({"list-xattr": 1}), ROOT_LOC)
+        if any(key.startswith(MIRROR_KEYS) for key in root.xdata or ()):
+            return
+    for brick in suspects:
+        log.info("%s is trusted again: it has no replica from which to restore unsynced changes", brick.name)
+        await brick.setxattr(call, ROOT_LOC, {SUSPECT_KEY: b"0"})
 
 
 async def _catch_up_followers(graph: Graph, request: HealRequest, report: HealReport) -> None:

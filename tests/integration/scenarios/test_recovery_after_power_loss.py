@@ -100,3 +100,24 @@ def test_until_healthy_scrubs_for_a_mirror_above(tmp_path):
 
     assert command("heal", "--until-healthy", "60", str(crashed_mirror(tmp_path, "abc", above))).returncode == 0
     assert {(tmp_path / name / "d1/f1").read_bytes() for name in ("a", "b", "c", "far")} == {b"new"}
+
+
+@pytest.mark.linux
+def test_scrub_trusts_a_brick_without_a_replica(tmp_path):
+    (tmp_path / "a/d0").mkdir(parents=True)
+    (tmp_path / "a/d1").mkdir()
+    (spec := tmp_path / "a.vol").write_text(volume("a", "storage/posix", {"directory": tmp_path / "a"}))
+    assert subprocess.run([sys.executable, "-c", KILLED, spec], timeout=HANG_SECONDS).returncode == -signal.SIGKILL
+    lose_power_on_disk(tmp_path / "a")
+
+    with volgraph.open_sync(spec) as vol:
+        assert vol.health().verdict == "degraded"
+        assert vol.scrub().clean
+        assert vol.health().verdict == "healthy"
+
+
+@pytest.mark.linux
+def test_scrub_does_not_trust_a_replica_that_is_opened_without_its_mirror(tmp_path):
+    with volgraph.open_sync(crashed_mirror(tmp_path, "c"), top="c") as vol:
+        vol.scrub()
+        assert vol.graph.node("c").suspect
