@@ -189,16 +189,17 @@ async def _heal(
     if verify:
         unused = [*offline_before, *_offline_children(graph), *_quarantined_children(graph)]
         report.add(HealReport(uncompared=[*rounds.uncompared, *unused]))
-        if scope is None and report.clean:
-            await _trust_unreplicated(graph)
+        await _trust_unreplicated(graph, scope, report)
     return report
 
 
-async def _trust_unreplicated(graph: Graph) -> None:
-    """End the suspect state of the bricks that no mirror can repair, after a clean scrub.
+async def _trust_unreplicated(graph: Graph, scope: Scope, report: HealReport) -> None:
+    """End the suspect state of the bricks that no mirror can repair, after a clean scrub of the volume.
 
     A mirror may be in another spec or on another host, so no brick is trusted if one has the keys of a mirror.
     """
+    if scope is not None or not report.clean:
+        return
     replicas = {node for mirror in mirrors_in(graph.nodes) for node in children_first(mirror)}
     bricks = [node for node in find_all(graph.nodes, LocalDisk) if node not in replicas]
     suspects = [brick for brick in bricks if any(problem.code == Code.SUSPECT for problem in diagnose(brick))]
