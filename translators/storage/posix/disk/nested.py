@@ -5,7 +5,6 @@ that is *vacant*, with nothing mounted on it, would otherwise be set aside, as i
 """
 
 import errno
-import fcntl
 import os
 import struct
 from collections.abc import Iterator, Sequence
@@ -13,6 +12,7 @@ from typing import NamedTuple
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Gfid
 from volgraph.graph.errors import ABSENT
+from volgraph.graph.host import IS_LINUX
 from volgraph.graph.logs import best_effort, get_logger, ignoring
 from volgraph.graph.runtime.mounts import unescaped
 from volgraph.graph.status import Code, Impact, Problem, Remedy
@@ -20,6 +20,9 @@ from volgraph.translators.common.mountpoints import NO_TABLE
 
 from .brick import Brick
 from .paths import READ_DIRECTORY, Found, link_to
+
+if IS_LINUX:
+    import fcntl
 
 log = get_logger("posix")
 
