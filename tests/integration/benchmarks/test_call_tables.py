@@ -28,7 +28,9 @@ def test_table_times_volgraph_and_the_floor_without_other_peers(tmp_path, monkey
     check_headlines({name: rows}, (name,))
     for row in table.rows:
         assert row.not_run.startswith("Minio" if "MinIO" in row.name else ("LocalGluster", "GlusterVolume"))
-        assert row.name.endswith("(MinIO)") or min(row.ours.wall + row.ours.cpu) > 0
+        assert row.name.endswith("(MinIO)") or min(row.ours.wall) > 0
+    # The CPU clock of another process advances only at a tick or a context switch, so a short call may count as 0.
+    assert sum(sum(row.ours.cpu) for row in table.rows if not row.name.endswith("(MinIO)")) > 0
     assert not any(tmp_path.iterdir())
 
 
