@@ -110,7 +110,7 @@ async def accept(graph: Graph, name: str, join: bool = False, anyway: bool = Tru
         await _refuse_if_behind_server(graph, name, "accept")
         raise _unknown(name, _children(graph))
     replica = graph.node(name)
-    mirrors = [mirror for mirror in mirrors_in(graph.nodes) if replica in mirror.children]
+    mirrors = [mirror for mirror in mirrors_in(graph.nodes) if any(child.name == name for child in mirror.children)]
     await _examine_disks(graph, [replica, *mirrors])
     if join:
         _require_mergeable(replica)
@@ -120,7 +120,7 @@ async def accept(graph: Graph, name: str, join: bool = False, anyway: bool = Tru
         _require_new_mirrors(graph, unused, name)
     else:
         if is_blank:
-            await _check_blank(parents, replica)
+            await _check_blank(parents, replica, name)
         await _check_accept(parents, name, anyway)
     await _open_disks(replica, may_format=is_blank)
     for mirror in unused:
@@ -138,10 +138,10 @@ async def accept(graph: Graph, name: str, join: bool = False, anyway: bool = Tru
     return report
 
 
-async def _check_blank(clusters: Iterable[Membership], replica: Translator) -> None:
+async def _check_blank(clusters: Iterable[Membership], replica: Translator, name: str) -> None:
     _require_wholly_new(replica)
     for cluster in clusters:
-        await cluster.check_blank(replica.name)
+        await cluster.check_blank(name)
 
 
 async def _check_accept(clusters: Iterable[Membership], name: str, anyway: bool) -> None:
