@@ -48,14 +48,14 @@ class BrickRecord:
         self._load()
 
     @classmethod
-    def of(cls, filename: str, folder: str | None, bricks: Collection[str] = ()) -> BrickRecord | None:
-        """Return the record of a `Spec` with these attributes, or None if it is not saved in a file."""
+    def of(cls, filename: str, directory: str | None, bricks: Collection[str] = ()) -> BrickRecord | None:
+        """Return the record of the spec with this name and real directory, or None if it is not saved in a file."""
         name = os.path.basename(filename)
-        if folder is None or name.startswith(INSTALLER_PREFIX):
+        if directory is None or name.startswith(INSTALLER_PREFIX):
             return None
         as_given = os.path.join(os.path.realpath(os.path.dirname(filename)), name)
-        for path in as_given, os.path.join(folder, name):  # the working directory may have changed
-            if os.path.isfile(path) and os.path.dirname(os.path.realpath(path)) == folder:
+        for path in as_given, os.path.join(directory, name):  # the working directory may have changed
+            if os.path.isfile(path) and os.path.dirname(os.path.realpath(path)) == directory:
                 return cls(Path(path), bricks)
         return None
 

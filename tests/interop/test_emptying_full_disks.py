@@ -1,4 +1,4 @@
-"""A volume can be emptied after its disks have run out of blocks or inodes, whoever has used them up."""
+"""A volume can be emptied after its disks have run out of blocks or inodes, also through another process."""
 
 import errno
 import itertools
