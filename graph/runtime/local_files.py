@@ -200,9 +200,15 @@ else:
 # --- durability -------------------------------------------------------------------------------------------------------
 
 
+def fsync(fd: int) -> None:
+    """fsync(2). XFS acknowledges that of a directory even after it has shut down and dropped the changes."""
+    os.fsync(fd)
+    os.fstat(fd)  # which then fails with EIO
+
+
 def sync_file(fd: int) -> None:
     """Make a file that is open for writing survive a power loss. On macOS, fsync leaves it in the drive's cache."""
-    os.fsync(fd)
+    fsync(fd)
     if sys.platform == "darwin":
         try:
             fcntl.fcntl(fd, getattr(fcntl, "F_FULLFSYNC", 51))

@@ -15,6 +15,7 @@ lazy import sqlite3
 lazy import uuid
 
 from ..host import IS_LINUX
+from .local_files import fsync
 
 if IS_LINUX:
     import fcntl
@@ -147,7 +148,7 @@ class Disk:
         pread = staticmethod(os.pread)
         preadv = staticmethod(os.preadv)
         pwrite = staticmethod(os.pwrite)
-        fsync = staticmethod(os.fsync)
+        fsync = staticmethod(fsync)
         fdatasync = staticmethod(os.fdatasync)
         posix_fadvise = staticmethod(os.posix_fadvise)
         ftruncate = staticmethod(os.ftruncate)

@@ -17,6 +17,8 @@ import volgraph
 from tests.support.cases import soak
 from tests.support.waiting import wait_until
 from volgraph.graph import State
+from volgraph.graph.graph import intercept
+from volgraph.graph.xdata import SYNC_DIR_ONLY_KEY
 from volgraph.translators import Afr, Client, Memory
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="NOT RUN: mounting needs root")
@@ -98,12 +100,15 @@ class Host:
     def sync(self):
         system("sync", "-f", self._disk)
 
-    def cut_power(self):
+    def shut_down_file_system(self):
         fd = os.open(self._disk, os.O_RDONLY)
         try:
             fcntl.ioctl(fd, SHUTDOWN, struct.pack("I", NO_LOG_FLUSH))
         finally:
             os.close(fd)
+
+    def cut_power(self):
+        self.shut_down_file_system()
         self.kill()
 
     @contextmanager
@@ -212,6 +217,31 @@ def test_fsync_after_a_power_cut_fails_once_unless_a_server_kept_the_write(stack
                 file.pwrite(b"new.", 4)
             file.fsync()
         assert (vol.read_bytes("/synced"), vol.read_bytes("/f")) == (b"old.", b"old.new.")
+
+
+@pytest.mark.parametrize("kind", ["xfs", soak("ext4")])
+def test_replica_that_fails_during_the_sync_of_its_generation_is_not_quarantined(stack, tmp_path, kind):
+    host, armed = Host(stack, tmp_path / "a", kind), []
+    client = host.client()
+
+    def failing_first(fops):
+        def fsyncdir(call, *args, **kwargs):
+            if armed and call.asked(SYNC_DIR_ONLY_KEY):
+                armed.pop()()
+            return fops["fsyncdir"](call, *args, **kwargs)
+
+        return {"fsyncdir": fsyncdir}
+
+    intercept(client, failing_first)
+    mirror = Afr("mirror", [client, Memory("b"), Memory("c")], self_heal_daemon=False)
+    with volgraph.open_sync(mirror) as vol:
+        wait_until_online(mirror)
+        armed.append(host.shut_down_file_system)
+        vol.mkdir("/changed")
+        wait_until(lambda: not armed and not mirror.replicas.all_online, "the next generation")
+        host.kill()
+        host.start()
+        wait_until_online(mirror)
 
 
 def test_client_of_one_server_is_told_of_a_power_cut(stack, tmp_path):
