@@ -1,17 +1,22 @@
 """The path-based file API of `Volume`, built on fops.
 
-client     the identity of a volume's calls, and how it winds fops
-front      whether a call is held, and whether it may be repeated
-resolver   path resolution
-attr_ops   the attribute methods of `Volume`
-entry_ops  its namespace methods
-file_ops   its methods that open, read and write files
-file       open files
-put        the atomic and durable replacement of a file
-sources    the data of a `put`
-staging    its temporary files
-dirs       directory listings
-watch      the paths that other clients change
-portal     event loop threads and blocking wrappers
-bricks     overlapping bricks and unresponsive brick owners
+client       the identity of a volume's calls, and how it winds fops
+front        whether a call is held, and whether it may be repeated
+resolver     path resolution
+attr_ops     the attribute methods of `Volume`
+entry_ops    its namespace methods
+open_ops     how it opens and creates files
+file_ops     its methods that open, read and write files
+file         open files
+put          the atomic replacement of a file
+in_place     the files that cannot be replaced
+dir_syncs    the durability of a replacement's directory entry
+xattr_names  the xattrs that are not simply copied
+sources      the data of a `put`
+staging      its temporary files
+expiry       the removal of abandoned ones
+dirs         directory listings
+watch        the paths that other clients change
+portal       event loop threads and blocking wrappers
+bricks       overlapping bricks and unresponsive brick owners
 """
