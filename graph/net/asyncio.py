@@ -30,7 +30,7 @@ from .base import (
     Receiver,
 )
 from .sockopts import drop_on_fork, is_path, keep_alive, reset_if_self_connected, unregister_socket
-from .unix import listening, peer_of, require_unix_sockets
+from .unix import has_hung_up, listening, peer_of, require_unix_sockets
 lazy from . import trio, windows
 
 NEXT_ADDRESS_SECONDS = 0.25
@@ -357,6 +357,11 @@ class LoopConnection(asyncio.BufferedProtocol):
             return
         if count:
             self.buffer_updated(count)
+
+    @property
+    def is_hung_up(self) -> bool:
+        """Whether the peer of this unix socket is known to read no more."""
+        return self._transport is None or has_hung_up(self._fd)
 
     @property
     def held_back(self) -> object | None:

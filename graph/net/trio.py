@@ -21,7 +21,7 @@ from .base import (
     Receiver,
 )
 from .sockopts import drop_on_fork, is_path, keep_alive, reset_if_self_connected, unregister_socket
-from .unix import peer_of
+from .unix import has_hung_up, peer_of
 
 log = get_logger("network")
 
@@ -124,6 +124,11 @@ class TrioConnection:
             self._abort(fail(errno.ENOBUFS, self.peer))
         else:
             self._wake_sender()
+
+    @property
+    def is_hung_up(self) -> bool:
+        """Whether the peer of this unix socket is known to read no more."""
+        return self._scope.cancel_called or has_hung_up(self._socket.fileno())
 
     def hold(self) -> None:
         """Do nothing: the sender task already runs after the other tasks of this loop iteration."""

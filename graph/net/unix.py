@@ -2,6 +2,7 @@
 
 import errno
 import os
+import select
 import socket
 from struct import Struct
 from typing import Protocol
@@ -44,6 +45,13 @@ def peer_of(connection: HasOptions) -> Peer | None:
     with ignoring(log, errno.ERANGE, errno.ENOPROTOOPT, errno.EOPNOTSUPP, errno.EINVAL, errno.ENODATA):
         groups = connection.getsockopt(socket.SOL_SOCKET, SO_PEERGROUPS, GROUPS_BYTES_MAX)
     return Peer(pid, uid, gid, Struct(f"{len(groups) // GROUP_BYTES}I").unpack(groups))
+
+
+def has_hung_up(fd: int) -> bool:
+    """Return whether the peer has closed its side, even if the event loop has not noticed yet."""
+    poll = select.poll()
+    poll.register(fd, select.POLLRDHUP)
+    return bool(poll.poll(0))
 
 
 def listen_at(unbound: socket.socket, path: str) -> None:

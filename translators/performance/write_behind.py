@@ -3,7 +3,7 @@
 import errno
 import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 import attrs
@@ -118,9 +118,13 @@ class WriteBehind(OptIn):
     """In the order of their acknowledgement."""
     _files: dict[Gfid, list[_OpenFile]] = attrs.field(init=False, factory=dict, repr=False)
     _callers_lock: bool = attrs.field(init=False, default=False, repr=False)
-    """An fcntl lock has been requested. It may guard any file, so no write is repeated in a later session."""
+    """An fcntl lock has been requested. It may guard any file, so no write waits for a later session."""
     _writes_through: bool = attrs.field(init=False, default=False, repr=False)
     """One of the `TRANSACTION_FOPS` has arrived, so no write is deferred any more."""
+
+    @cached_property
+    def _stalls(self) -> StallGuard:
+        return StallGuard(self)
 
     @property
     def defers_changes(self) -> bool:
@@ -234,20 +238,13 @@ class WriteBehind(OptIn):
     async def _send(self, write: _Write, after: Sequence[ReplyFuture[None]]) -> None:
         for done in after:
             await done
+        may_lose_lock = self._callers_lock or cluster_above(self) is not None
+        if not may_lose_lock and self._stalls.must_wait():  # a write that is lost with its session cannot be repeated
+            await self._stalls.wait()
         write.sent = True
         if write.fd.slots[self].error is not None:  # writing on would hide the gap behind a plausible size
             return
-        send = partial(write_in_full, self.child, write.call, write.fd, write.data, write.offset, write.fd.flags)
-        try:
-            await send()
-        except OSError as error:
-            stalls = StallGuard(self)
-            may_have_lost_lock = self._callers_lock or cluster_above(self) is not None
-            if error.errno != errno.ENOTCONN or may_have_lost_lock or not stalls.must_wait():
-                raise
-            # The session expired while this process stalled.
-            await stalls.wait()
-            await send()
+        await write_in_full(self.child, write.call, write.fd, write.data, write.offset, write.fd.flags)
 
     def _finish(self, write: _Write, error: BaseException | None) -> None:
         file: _OpenFile = write.fd.slots[self]

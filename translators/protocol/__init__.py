@@ -16,7 +16,8 @@ To manage a node, use the protocols `Remote` and `Listening` of `volgraph.graph.
 """
 
 lazy from .client.client import Client
-lazy from .client.connection import Calls, found_no_server
+lazy from .client.connection import Calls, found_no_server, never_ran
+lazy from .client.fds import ONE_TIME_FLAGS, REOPENING
 lazy from .client.handshake import fetch_spec, reason_of
 lazy from .server.server import Server
 lazy from .server.session import Session
@@ -26,6 +27,8 @@ lazy from .wire.rpc import CallHeader
 lazy from .wire.xdr import Reader
 
 __all__ = [
+    "ONE_TIME_FLAGS",
+    "REOPENING",
     "CallHeader",
     "Calls",
     "Client",
@@ -36,6 +39,7 @@ __all__ = [
     "add_watch",
     "fetch_spec",
     "found_no_server",
+    "never_ran",
     "old_text",
     "reason_of",
     "refuse_local_types",

@@ -12,6 +12,7 @@ its own user.
     control_socket        the owner's listeners
     server                the owner's server, for fops and control requests
     client                the client nodes that replace the whole graph, with failover between owners
+    repeats               which calls are sent again after their owner has exited
     requests              the table of control requests
     rpc, remote_admin     sending one request; the `Admin` that does so for each call
 """

@@ -30,6 +30,7 @@ from volgraph.graph import (
     Translator,
     fail,
     host,
+    is_outcome_unknown,
 )
 from volgraph.graph.attempt import Attempt, current_attempt
 from volgraph.graph.features import features_of
@@ -38,7 +39,7 @@ from volgraph.graph.logs import best_effort, get_logger
 from ..errors import StrPath, Unpicklable, at_path
 from .client import Caller
 from .dirs import stat_result
-from .front import LockBlock, note_possible_change
+from .front import LockBlock, note_possible_change, nothing_changed
 
 log = get_logger()
 
@@ -134,6 +135,12 @@ class File(Unpicklable):
     """The attributes that the open has found."""
     _volume: object = None
     """Keeps the volume alive while the file is in use."""
+    _is_shared = False
+    """The application expects to see other writes through this file, so its volume does not replace it."""
+    _sync_entry: Callable[[], Awaitable[None]] | None = None
+    """Makes the file's name durable, if it is or will be that of a replacement."""
+    _has_unknown_write = False
+    """A write has failed and may have been applied. A buffer above must not send it again."""
     _read_ahead: tuple[int, bytes] | None = None
     """The offset and the data of the last block that an iteration has read."""
     _queue: deque[ReplyFuture[None]] | None = None
@@ -253,6 +260,7 @@ class File(Unpicklable):
             except OSError as error:
                 if done:
                     note_possible_change(error)
+                self._has_unknown_write |= is_outcome_unknown(error) and not nothing_changed(error)
                 raise
             if not 0 < reply.count <= len(piece):
                 raise self._named(fail(errno.EIO, f"{reply.count} of {len(piece)} bytes written"))
@@ -439,6 +447,8 @@ class File(Unpicklable):
             await self._wait_for_earlier_calls()
         self._check(True)
         await self._wind(self._top.fsync, self._call, self._fd, int(datasync))
+        if self._sync_entry is not None:
+            await self._sync_entry()
 
     def lock(self, start: int = 0, length: int = 0, shared: bool = False, wait: bool = True) -> Locking:
         """Return a context manager that holds an fcntl lock on a range: `async with file.lock(0, 100)`.

@@ -36,6 +36,7 @@ from volgraph.graph import (
     Translator,
     fail,
     host,
+    is_outcome_unknown,
 )
 from volgraph.graph.admin import Attached, find
 from volgraph.graph.attempt import Attempt, QuorumSource, current_attempt
@@ -94,7 +95,7 @@ def volume_call[Method: Callable[..., Coroutine[Any, Any, Any]]](method: Method,
     the verdict, so one that combines a change with other calls needs this decorator too.
 
     If its first arguments are `paths`, errors name them, and the method is retried after ESTALE: another client has
-    removed the object between path resolution and the fop.
+    removed the object between path resolution and the fop. It is not if that fop may have been applied.
     """
     signature = cache(lambda: signature_of(method))  # computed on the first error
 
@@ -110,7 +111,8 @@ def volume_call[Method: Callable[..., Coroutine[Any, Any, Any]]](method: Method,
                 try:
                     return await method(*args, **kwargs)
                 except OSError as error:
-                    if not paths or error.errno != errno.ESTALE or tries == TRIES_MAX:
+                    was_refused = error.errno == errno.ESTALE and not is_outcome_unknown(error)
+                    if not paths or not was_refused or tries == TRIES_MAX:
                         caller = args[0]._caller
                         if paths:
                             _, *given = signature().bind(*args, **kwargs).arguments.values()

@@ -7,7 +7,6 @@ import anyio
 import pytest
 
 from volgraph.graph import ROOT_LOC, Call, ChildDown, ChildUp, Graph, Loc
-from volgraph.graph.xdata import fresh_gfid_xdata
 from volgraph.sharing import client
 from volgraph.sharing.client import FailoverClient, OwnerClient
 from volgraph.testing import run
@@ -89,7 +88,6 @@ async def test_failing_successor_is_started_limited_number_of_times(monkeypatch:
 
 @on_the_virtual_clock
 async def test_error_reply_is_not_retried_after_owner_exits(monkeypatch: pytest.MonkeyPatch) -> None:
-    """After a retry, the client would take ENOENT for the effect of its first attempt, and report success."""
     node = attached()
     calls = Calls(node.client, lambda: 0.0, 0, 0)
     requests = list[Loc]()
@@ -105,25 +103,6 @@ async def test_error_reply_is_not_retried_after_owner_exits(monkeypatch: pytest.
         monkeypatch.setitem(node.client.__dict__, "unlink", unlink)
         with pytest.raises(FileNotFoundError):
             await node.unlink(Call(), ROOT_LOC)
-
-
-@on_the_virtual_clock
-async def test_repeated_creation_takes_a_new_gfid(monkeypatch: pytest.MonkeyPatch) -> None:
-    node = attached()
-    calls, requests = Calls(node.client, lambda: 0.0, 0, 0), []
-
-    async def mkdir(call, *args):
-        requests.append(call.xdata)
-        if len(requests) == 1:
-            calls.ended.resolve("the owner has ended")
-            raise OSError(errno.ENOTCONN, "the owner has ended")
-
-    async with Graph(node):
-        monkeypatch.setattr(OwnerClient, "connection", calls)
-        monkeypatch.setitem(node.client.__dict__, "mkdir", mkdir)
-        await node.mkdir(Call(xdata=fresh_gfid_xdata(node.seams.new_gfid())), ROOT_LOC, 0o755, 0)
-    first, second = requests
-    assert first != second == fresh_gfid_xdata(second["gfid-req"])
 
 
 @on_the_virtual_clock

@@ -4,7 +4,7 @@ import errno
 import os
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -18,7 +18,7 @@ from tests.support.sharing.client_processes import AS_OTHER_USER, ClientProcess,
 from tests.support.sharing.specs import on_blame_pair, on_recommended
 from tests.support.sharing.specs import spec as spec
 from tests.support.waiting import HANG_SECONDS, wait_until
-from volgraph.graph import State
+from volgraph.graph import State, is_outcome_unknown
 from volgraph.sharing import client, successor
 
 
@@ -236,48 +236,65 @@ Dispatcher._succeed = succeed_or_die
 """
 
 
-def appended(vol: volgraph.VolumeSync) -> None:
-    with vol.open("/hello", "ab") as file:
-        with pytest.raises(OSError, match="may or may not") as caught:
-            file.write(b"!")
-        assert caught.value.errno == errno.EIO
-
-
-INTERRUPTED_CALLS: dict[
-    str, tuple[Callable[[volgraph.VolumeSync], object], Callable[[volgraph.VolumeSync], object]]
-] = {
-    "create": (lambda vol: vol.write_bytes("/new", b"new"), lambda vol: vol.read_bytes("/new") == b"new"),
-    "mkdir": (lambda vol: vol.mkdir("/new"), lambda vol: vol.listdir("/new") == []),
-    "symlink": (lambda vol: vol.symlink("hello", "/new"), lambda vol: vol.readlink("/new") == "hello"),
-    "link": (lambda vol: vol.link("/hello", "/new"), lambda vol: vol.stat("/new").st_nlink == 2),
-    "rename": (lambda vol: vol.rename("/hello", "/new"), lambda vol: vol.listdir("/") == ["new"]),
-    "unlink": (lambda vol: vol.unlink("/hello"), lambda vol: vol.listdir("/") == []),
-    "removexattr": (lambda vol: vol.removexattr("/hello", "user.x"), lambda vol: vol.listxattr("/hello") == []),
-    "writev": (appended, lambda vol: vol.read_bytes("/hello") == b"hello!"),
-}
-
-
-@pytest.mark.parametrize(
-    ("spec", "fop"),
-    [
-        *(("recommended", fop) for fop in ("create", "mkdir", "rename", "removexattr")),
-        *(("pair", fop) for fop in ("symlink", "link", "unlink", "writev")),
-    ],
-    indirect=["spec"],
-)
-def test_call_with_lost_reply_takes_effect_once(spec: str, fop: str) -> None:
-    """The owner applies the call and dies before replying. Only an append reports an unknown outcome."""
-    change, took_effect = INTERRUPTED_CALLS[fop]
-    with next_owner(spec) as second:
+@contextmanager
+def owner_dying_after(spec: str, fop: str, before_next: str = "") -> Iterator[volgraph.VolumeSync]:
+    """Yield a client whose owner applies the first such fop, and dies before replying."""
+    with next_owner(spec, before_next) as second:
         first = ClientProcess(spec, DIES_BEFORE_REPLY.format(fop=fop))
-        first.evaluate("vol.setxattr('/hello', 'user.x', b'')")
         with volgraph.open_sync(spec) as vol:
             second.after(first)
-            change(vol)
+            yield vol
             assert first.process.wait() == 9
-            assert took_effect(vol)
             assert vol.heal().clean
         first.cleanup()
+
+
+@on_recommended
+def test_create_with_lost_reply_yields_an_open_file(spec: str) -> None:
+    with owner_dying_after(spec, "create") as vol:
+        with vol.open("/new", "xb", permissions=0o444) as file:
+            file.write(b"new")
+        assert vol.read_bytes("/new") == b"new"
+
+
+@on_recommended
+def test_rename_with_lost_reply_has_unknown_outcome(spec: str) -> None:
+    with owner_dying_after(spec, "rename") as vol:
+        with pytest.raises(OSError, check=is_outcome_unknown) as caught:
+            vol.rename("/hello", "/new")
+        assert (caught.value.errno, vol.listdir("/")) == (errno.EIO, ["new"])
+
+
+@pytest.mark.parametrize("spec", ["pair"], indirect=True)
+def test_buffer_does_not_resend_append_of_unknown_outcome(spec: str) -> None:
+    with owner_dying_after(spec, "writev") as vol:
+        file = vol.open("/hello", "ab", buffering=-1)
+        file.write(b"!")
+        for step in (file.flush, file.close):
+            with pytest.raises(OSError, check=is_outcome_unknown):
+                step()
+        assert vol.read_bytes("/hello") == b"hello!"
+
+
+PUTS_FILE_BACK = """
+from volgraph.sharing.control_socket import ControlSockets
+listen = ControlSockets.keep_listening
+async def listen_after_rename(self, after):
+    await self._graph.up(60)
+    await volgraph.Volume(self._graph).rename("/other", "/hello")
+    await listen(self, after)
+ControlSockets.keep_listening = listen_after_rename
+"""
+
+
+@on_recommended
+def test_unlink_with_lost_reply_spares_the_file_once_it_is_put_back(spec: str) -> None:
+    """The entry has the same gfid again, so only the ctime on a real disk shows the difference."""
+    with owner_dying_after(spec, "unlink", PUTS_FILE_BACK) as vol:
+        vol.link("/hello", "/other")
+        with pytest.raises(OSError, check=is_outcome_unknown):
+            vol.unlink("/hello")
+        assert vol.listdir("/") == ["hello"]
 
 
 def swap_in_the_stale_disk(directory: Path) -> None:

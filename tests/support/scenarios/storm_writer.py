@@ -14,10 +14,12 @@ import random
 import select
 import sys
 import time
+from collections.abc import Callable
 
 import attrs
 
 import volgraph
+from volgraph.graph import is_outcome_unknown
 
 LOG, COUNT = "/log", "/count"
 CHILD_SECONDS = 3.0
@@ -32,6 +34,23 @@ class Acknowledged:
     """Lines whose append failed with an unknown outcome."""
     counted: list[int] = attrs.field(factory=list)
     children: int = 0
+
+
+def is_unknown(error: OSError) -> bool:
+    return error.errno == errno.EIO and is_outcome_unknown(error)
+
+
+def until_done(change: Callable[[], object], was_applied: Callable[[], bool] = lambda: False) -> None:
+    """Make a change to files that no other process uses. After an unknown outcome, check and repeat it."""
+    while True:
+        try:
+            change()
+            return
+        except OSError as error:
+            if not is_unknown(error):
+                raise
+        if was_applied():
+            return
 
 
 class Writer:
@@ -51,7 +70,7 @@ class Writer:
                 file.write(f"{line}\n".encode())
             self.acked.appended.append(line)
         except OSError as error:
-            if error.errno != errno.EIO:
+            if not is_unknown(error):
                 raise
             self.acked.in_doubt.append(line)
 
@@ -63,12 +82,12 @@ class Writer:
                 file.pwrite(b"%08d" % after, 0)
             self.acked.counted.append(after)
         except OSError as error:
-            if error.errno not in (errno.EBADF, errno.EBADFD):
+            if error.errno not in (errno.EBADF, errno.EBADFD) and not is_unknown(error):
                 raise
 
     def write(self) -> None:
         path, text = f"/{self.name}-{self.random.randrange(20)}", f"{self.number}" * self.random.randrange(1, 2000)
-        self.volume.write_bytes(path, text.encode())
+        until_done(lambda: self.volume.write_bytes(path, text.encode()))
         self.acked.files[path] = text
         self.check(path)
 
@@ -76,14 +95,14 @@ class Writer:
         if self.acked.files:
             old = self.random.choice(list(self.acked.files))
             new = f"/{self.name}-{self.random.randrange(20)}"
-            self.volume.rename(old, new)
+            until_done(lambda: self.volume.rename(old, new), lambda: not self.volume.exists(old))
             self.acked.files[new] = self.acked.files.pop(old)
             self.check(new)
 
     def remove(self) -> None:
         if self.acked.files:
             path = self.random.choice(list(self.acked.files))
-            self.volume.unlink(path)
+            until_done(lambda: self.volume.unlink(path), lambda: not self.volume.exists(path))
             del self.acked.files[path]
             assert not self.volume.exists(path), path
 
