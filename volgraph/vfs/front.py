@@ -284,16 +284,20 @@ class Front:
     def __init__(self, graph: Graph, is_application: bool = True) -> None:
         self.graph, self._now = graph, graph.seams.clock.monotonic
         self.node = graph.front
-        """The target of the client's fops. Without `quorum-wait`, they are those of `Graph.front`."""
+        """The target of the client's fops. Without `quorum-wait` or a remote node, they are those of `Graph.front`."""
         self.stalls = StallGuard(graph.front)
         self.reports_refusals = is_application
         """False if the calls are steps of larger operations, for which `nothing_changed` would be wrong."""
+        self.follow: Callable[[str, Sequence[Any], Awaitable[Any]], Awaitable[Any]] | None = None
+        """Gets the name, arguments and reply of each fop while the graph has a remote node. Returns the reply."""
+        self.has_changed = False
+        """Whether `changing` has been called."""
         self._deadlines: dict[str, float] = {}
         """When calls stop waiting for each missing mirror. The keys are names, because a reload replaces the nodes."""
         self._waiters: dict[ReplyFuture[None], None] = {}
         self._is_application, self._is_closed, self._is_watching = is_application, False, False
         self._find_mirrors()
-        if self.waits or graph.is_reloadable:
+        if self.waits or self._has_remote or graph.is_reloadable:
             self.node = _WaitingNode(graph.front.name, [graph.front])
             self.node._graph = graph
             self._bind()
@@ -315,19 +319,28 @@ class Front:
         self._mirrors = [node for node in sources if node.quorum_wait_seconds and self._is_application]
         self.waits = bool(self._mirrors)
         self._has_evidence = any(node.tracks_attempts for node in sources)
+        self._has_remote = self._is_application and any(node.remote for node in self.graph.nodes)
 
     def _bind(self) -> None:
         self._find_mirrors()
         target = self.graph.front
         self.node.name = target.name
         for name in FOPS:
-            vars(self.node)[name] = partial(self._call, name, None) if self.waits else getattr(target, name)
+            if self.waits:
+                vars(self.node)[name] = partial(self._call, name, None)
+            else:
+                vars(self.node)[name] = partial(self._send, name) if self._has_remote else getattr(target, name)
 
     # --- sending ------------------------------------------------------------------------------------------------------
+
+    def _send(self, name: str, /, *args: Any, **kwargs: Any) -> Awaitable[Any]:
+        reply: Awaitable[Any] = getattr(self.graph.front, name)(*args, **kwargs)
+        return self.follow(name, args, reply) if self._has_remote and self.follow is not None else reply
 
     def changing(self, name: str, attempt: Attempt) -> Callable[..., Awaitable[Any]]:
         """Return the function to call for a changing fop. It counts in `attempt` from now on, until it is refused."""
         attempt.changes += 1
+        self.has_changed = True
         if self._has_evidence or self.waits or attempt.lock_blocks or self.graph.top.state is State.DOWN:
             return partial(self._call, name, attempt)
         fop: Callable[..., Awaitable[Any]] = getattr(self.node, name)
@@ -357,7 +370,7 @@ class Front:
                     await self.require_locks(whole)
                 nodes, recovery = graph.nodes, graph.upcoming_change() if graph.top.state is State.DOWN else None
                 current_attempt.set(attempt := Attempt())
-                return await getattr(graph.front, name)(*args, **kwargs)
+                return await self._send(name, *args, **kwargs)
             except OSError as error:
                 if attempt is not None and not _only_reads(name, args):
                     is_recorded = nodes is graph.nodes and current_attempt.get() is attempt
