@@ -136,7 +136,8 @@ class HealReport:
     `pending` objects are waiting, usually for an offline child. `split_brain` objects need the operator's decision, and
     `failed` ones hit an error. `unlisted` counts healed objects that are not in `healed`, since a background heal
     limits the length of that list. `uncompared` names the replicas, disks and subtrees that were offline or quarantined
-    during any part of a scrub.
+    during any part of a scrub. `leftovers` are the paths that a scrub found with the temporary names of an fsspec
+    transaction. It never removes them, and they do not affect `clean`.
     """
 
     healed: list[HealItem] = field(factory=list)
@@ -145,6 +146,7 @@ class HealReport:
     failed: list[HealItem] = field(factory=list)
     unlisted: int = 0
     uncompared: list[str] = field(factory=list)
+    leftovers: list[bytes] = field(factory=list)
 
     def __repr__(self) -> str:
         """Return counts only, for use in a notebook: a returning replica may have missed thousands of files."""
@@ -160,6 +162,7 @@ class HealReport:
         self.failed += other.failed
         self.unlisted += other.unlisted
         self.uncompared = sorted({*self.uncompared, *other.uncompared})
+        self.leftovers += other.leftovers
 
     @property
     def items(self) -> list[HealItem]:

@@ -14,6 +14,7 @@ import volgraph
 from tests.support.cases import nightly
 from tests.support.gluster.volfiles import volume
 from tests.support.kit.plugins import Store
+from tests.support.listings import raw_listdir
 from tests.support.put_scenes import PATH, append, check_replacement, read
 from tests.support.rules import BLAME
 from tests.support.scenarios.serving import served_mirror
@@ -66,7 +67,7 @@ async def test_concurrent_unconditional_puts_all_succeed(stack, order, tmp_path)
             for number in range(4):
                 group.start_soon(writer, number)
         assert await read(vol, "/file") in stored
-        assert await vol.listdir("/") == ["file"]
+        assert await raw_listdir(vol) == ["file"]
 
 
 def test_reload_during_the_upload_does_not_drop_the_condition(tmp_path):

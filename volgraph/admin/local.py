@@ -18,8 +18,8 @@ from volgraph.graph.status.tree import NodeStatus
 
 from ..errors import at_path
 from ..vfs.attr_ops import VolumeAttributes
+from ..vfs.expiry import remove_abandoned
 from ..vfs.front import without_waiting
-from ..vfs.staging import remove_abandoned
 from . import membership, offsite, pools, report
 from .heal import OldDiskEntries, add_restored_entries, entries_only_on, heal, parse_resolution
 from .interface import Admin
@@ -89,7 +89,7 @@ class LocalAdmin(Admin):
         with without_waiting():
             healed = await heal(self._client, path, is_full, resolution, progress, rate or math.inf)
             if verify:
-                await remove_abandoned(self._client, path)
+                healed.leftovers = await remove_abandoned(self._client, path)
             else:  # an accept fills one replica, and makes no claim about the others
                 healed.uncompared.clear()
         if accept is not None:

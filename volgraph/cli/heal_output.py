@@ -30,6 +30,7 @@ lazy from volgraph.translators.common.cluster import cut, split_extension
 
 from ..admin.health import offline, with_spec
 from ..text import SpecWords, human
+from ..vfs.expiry import describe_leftovers
 from .common import DirectoryCounts
 from .files import when
 
@@ -69,6 +70,9 @@ def lines_of(
         yield printable(
             f"warning: the scrub is incomplete, because it could not compare {', '.join(report.uncompared)}"
         )
+    if report.leftovers:
+        yield printable(f"warning: {describe_leftovers(report.leftovers)}")
+        yield "hint: inspect each before you remove it; one that ends in .removed may be the only copy"
 
 
 def missing_lines(missing: Iterable[tuple[NodeStatus, NodeStatus]], spec: SpecWords) -> Iterator[str]:
@@ -334,6 +338,7 @@ def report_as_json(
         "conflicts": list(map(_item, report.split_brain)),
         "failed": list(map(_item, report.failed)),
         "uncompared": report.uncompared,
+        "leftovers": list(map(host.fsdecode, report.leftovers)),
         "kept_out": {node.name: with_spec(node, spec).kept_out for node in quarantined},
         "advice": {each.node: one_line(each.message, each.remedies, spec) for each in advice},
         "away": {child.name: child.reason for _, child in missing},

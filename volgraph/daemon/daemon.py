@@ -25,7 +25,7 @@ from ..admin.report import unhealable
 from ..sharing.successor import is_wanted
 from ..text import SpecWords
 from ..vfs.attr_ops import VolumeAttributes
-from ..vfs.staging import remove_abandoned
+from ..vfs.expiry import describe_leftovers, remove_abandoned
 from .events import EventHook, HealReporter, events_sent_to, log_back, log_down, log_lost, log_quarantine, log_up
 from .schedule import ScrubSchedule, once_running, start_heal_triggers
 lazy from .httpd import HttpServer
@@ -241,7 +241,8 @@ async def _keep(
     graph: Graph, plan: Plan, manager: ServiceManager, healers: Mapping[Translator, SelfHealing], heals: HealReporter
 ) -> None:
     async def clean_up() -> None:
-        await remove_abandoned(VolumeAttributes(graph))
+        if leftovers := await remove_abandoned(VolumeAttributes(graph)):
+            log.warning("%s", describe_leftovers(leftovers))
 
     await graph.heard_from_all(plan.wait)
     manager.ready()

@@ -2,6 +2,7 @@
 
 filesystem   `VolumeFileSystem`
 names        its namespace operations, and dispatch to the volume's event loop
+targets      where `cp`, `get`, `put` and `mv` place each file
 walks        `walk` and `find`
 files        open files
 transaction  `with fs.transaction:`

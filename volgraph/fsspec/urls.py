@@ -2,7 +2,6 @@
 
 import errno
 import os
-import posixpath
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from glob import escape, has_magic
 from pathlib import PurePath, PurePosixPath
@@ -112,28 +111,6 @@ def with_named_directory(pattern: str) -> Iterator[tuple[str, str]]:
     while has_magic(above := above.rpartition("/")[0]):
         if "*" not in above:
             yield above, escape(above) + pattern.removeprefix(above)
-
-
-def copied_to(top: str, sources: list[str], target: str, into: bool) -> list[str]:
-    """Return the destination of each of `sources`, which are `top` and its descendants.
-
-    With `into`, `top` is placed inside the target directory.
-    """
-    new_top = posixpath.join(target, posixpath.basename(top)) if into else target.rstrip("/")
-    return [new_top + each.removeprefix(top) or "/" for each in sources]
-
-
-def refuse_loss(sources: list[str], targets: list[str]) -> None:
-    """Raise EINVAL if a set of moves would lose a file. Call this before moving anything.
-
-    That happens if two files get the same name, or one gets the name of another source.
-    """
-    moved = [(old, new) for old, new in zip(sources, targets, strict=True) if old != new]
-    taken = set(sources)
-    for _, new in moved:
-        if new in taken:
-            raise OSError(errno.EINVAL, "Two files would get this name, and one of them would be lost", new)
-        taken.add(new)
 
 
 # --- storage options --------------------------------------------------------------------------------------------------

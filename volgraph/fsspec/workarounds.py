@@ -114,6 +114,12 @@ def is_called_by_store() -> bool:
     return False
 
 
+def is_emptied_by_pyarrow() -> bool:
+    """Return whether pyarrow lists a directory only to remove its entries. It has no other call for that."""
+    caller = sys._getframe(2)
+    return (caller.f_globals.get("__name__"), caller.f_code.co_name) == ("pyarrow.fs", "_delete_dir_contents")
+
+
 def read_by_dask_write() -> Iterator[tuple[object, list[str]]]:
     """Yield the file system and paths of each Parquet source of a dask `to_parquet` call in progress.
 

@@ -170,7 +170,7 @@ class Watcher:
             self._route_changed = True
             if name in self._route.names[gfid]:
                 self._outdated.add(TOP)
-        if is_staged(name):  # the rename to its final name is notified too
+        if is_staged(name):  # no listing shows it, and the rename to its final name is notified too
             return
         if self._is_too_large:
             self._modified.add(TOP)
@@ -343,14 +343,14 @@ class Watcher:
         self._is_too_large = True
 
     async def _list(self, directory: bytes) -> dict[bytes, Iatt]:
-        """Return the readable entries of an indexed directory by path, except the temporary files of `put`."""
+        """Return the readable entries of an indexed directory by path."""
         try:
             listed = await dirs.with_attributes(self._caller, self._index.gfids[directory])
         except OSError as error:
             listed = dirs.Listed([], error)
         if listed.error is not None:
             self._note_failure(directory, listed.error)
-        return {directory + b"/" + name: iatt for name, iatt in listed.entries if not is_staged(name)}
+        return {directory + b"/" + name: iatt for name, iatt in listed.entries}
 
     def _note_failure(self, path: bytes, error: OSError) -> None:
         if error.errno not in NOTHING_TO_INDEX:

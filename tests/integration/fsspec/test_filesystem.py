@@ -679,18 +679,12 @@ def test_recursive_rm_does_not_follow_discovered_symlinks(
 
 
 @on_recommended
-def test_copies_sharing_a_path_run_in_order(fs: VolumeFileSystem, tmp_path: Path) -> None:
+def test_copies_sharing_a_path_run_in_order(fs: VolumeFileSystem) -> None:
     data = {name: name.encode() * (300_000 - number) for number, name in enumerate(("/0", "/1", "/2"))}
     for _ in range(5):
         fs.pipe(data)
         fs.cp(["/1", "/0"], ["/2", "/1"])
         assert fs.cat(["/1", "/2"]) == {"/1": data["/0"], "/2": data["/1"]}
-
-    fs.pipe({"/long": bytes(3 << 20), "/short": b"short"})
-    fs.cp(["/long", "/short"], ["/one"] * 2)
-    fs.get(["/long", "/long", "/short"], [f"{tmp_path}/long", *[f"{tmp_path}/one"] * 2])
-    fs.put([f"{tmp_path}/long", f"{tmp_path}/one"], ["/put"] * 2)
-    assert [fs.cat("/one"), (tmp_path / "one").read_bytes(), fs.cat("/put")] == [b"short"] * 3
 
 
 def test_name_of_a_writer_is_its_final_path(fs: VolumeFileSystem) -> None:
@@ -985,16 +979,16 @@ end-volume
 
 
 @on_recommended
-def test_traversal_follows_directory_symlinks_but_not_cycles(fs: VolumeFileSystem, tmp_path: Path) -> None:
+def test_traversal_enters_only_the_symlink_at_its_top(fs: VolumeFileSystem, tmp_path: Path) -> None:
     fs.pipe({"/d/old/f": b"text"})
     for target, path in ((".", "/d/self"), ("circle", "/d/circle"), ("..", "/d/up"), ("old", "/d/new"), ("d", "/e")):
         fs.volume.symlink(target, path)
     fs.get("/d/old", str(tmp_path / "got"), recursive=True)
     fs.get("/d/new", str(tmp_path / "got too"), recursive=True)
 
-    assert fs.find("/d") == ["/d/circle", "/d/new/f", "/d/old/f", "/d/self", "/d/up/d", "/d/up/e"]
-    assert {path for path, _, _ in fs.walk("/d")} == {"/d", "/d/new", "/d/old", "/d/up"}
-    assert fs.glob("/**/f") == ["/d/new/f", "/d/old/f", "/e/new/f", "/e/old/f"]
+    assert fs.find("/d") == ["/d/circle", "/d/new", "/d/old/f", "/d/self", "/d/up"]
+    assert {path for path, _, _ in fs.walk("/d")} == {"/d", "/d/old"}
+    assert fs.glob("/**/f") == ["/d/old/f"]
     assert [each.read_bytes() for each in tmp_path.rglob("f")] == [b"text"] * 2
 
 

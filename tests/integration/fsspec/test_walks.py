@@ -131,18 +131,18 @@ def test_depth_is_not_limited_by_recursion():
 
 
 @simulated
-async def test_find_honors_its_options_and_follows_symlinks(bench):
+async def test_find_honors_its_options_and_enters_no_symlink_below_its_top(bench):
     fs = bench.fs
     await bench.create("/t/f", "/t/a/g", "/t/a/b/h")
     await bench.other.symlink("a", "/t/link")
     await bench.other.symlink("/t", "/t/a/b/loop")
-    below = [f"/t/{top}/{name}" for top in ("a", "link") for name in ("b/h", "b/loop", "g")]
 
-    assert await fs._find("/t") == sorted(["/t/f", *below])
-    assert await fs._find("/t", maxdepth=2) == ["/t/a/g", "/t/f", "/t/link/g"]
+    assert await fs._find("/t") == ["/t/a/b/h", "/t/a/b/loop", "/t/a/g", "/t/f", "/t/link"]
+    assert await fs._find("/t/link") == ["/t/link/b/h", "/t/link/b/loop", "/t/link/g"]
+    assert await fs._find("/t", maxdepth=2) == ["/t/a/g", "/t/f", "/t/link"]
     assert await fs._find("/t", maxdepth=1, withdirs=True) == ["/t", "/t/a", "/t/f", "/t/link"]
     assert await fs._find("/t/f", detail=True) == {"/t/f": await fs._info("/t/f")}
-    assert await fs._du("/t", total=False, maxdepth=2) == {"/t/a/g": 3, "/t/f": 3, "/t/link/g": 3}
+    assert await fs._du("/t/a", total=False, maxdepth=1) == {"/t/a/g": 3}
     assert await fs._du("/t/f") == 3
 
 

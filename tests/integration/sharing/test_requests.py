@@ -138,12 +138,12 @@ def test_heal_report_round_trips_through_json() -> None:
     conflict = Conflict("they differ", (Version("a", 1, 2), Version("b", 3, 4, "directory")), b"\xff", metadata=True)
     item = HealItem(Gfid(bytes(range(16))), ("a",), ("b",), "why", b"/\xff", (conflict,), (NameChange("b", b"\xff/x"),))
     item.code, item.errors, item.damaged = HealCode.DAMAGED, (("b", errno.EIO),), ("b",)
-    report = HealReport([item], [item, item], [], [HealItem(Gfid(bytes(16)))])
+    report = HealReport([item], [item, item], [], [HealItem(Gfid(bytes(16)))], leftovers=[b"/\xff"])
 
     assert report_from_json(json.loads(json.dumps(report_as_json(report)))) == report
 
 
-@pytest.mark.parametrize("reply", [None, {}, [], [[], [], []], [[1], [], [], [], []], [[["x"] * 6], [], [], [], []]])
+@pytest.mark.parametrize("reply", [None, {}, [], [[], [], []], [[1], *[[]] * 5], [[["x"] * 6], *[[]] * 5]])
 def test_malformed_heal_report_raises_eproto(reply: object) -> None:
     with pytest.raises(OSError, match="malformed") as caught:
         report_from_json(reply)
@@ -153,7 +153,7 @@ def test_malformed_heal_report_raises_eproto(reply: object) -> None:
 @pytest.mark.parametrize("version", [["a", "large", 1], ["a", 1, None], ["a", 1.5, 1], ["a"]])
 def test_malformed_conflict_version_raises_eproto(version: list) -> None:
     with pytest.raises(OSError) as caught:
-        report_from_json([[], [], [["00" * 16, [], [], "", "/f", [["", "", [version]]]]], [], []])
+        report_from_json([[], [], [["00" * 16, [], [], "", "/f", [["", "", [version]]]]], [], [], []])
     assert caught.value.errno == errno.EPROTO
 
 

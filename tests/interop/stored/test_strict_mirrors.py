@@ -16,6 +16,7 @@ from tests.support.cluster.marks import lose_power_on_disk
 from tests.support.commands import command
 from tests.support.gluster.real_gluster import free_port
 from tests.support.gluster.volfiles import client_volume, volume
+from tests.support.listings import raw_listdir_sync
 from tests.support.partitions.cluster import mirror_spec
 from tests.support.partitions.relay import Relay
 from tests.support.releases.checkouts import CURRENT, since
@@ -382,11 +383,12 @@ def test_unfinished_put_of_release_keeps_old_contents_and_is_scrubbed(release, t
     with volgraph.open_sync(spec) as vol:
         assert vol.read_bytes("/t/day.csv") == b"old"
         assert vol.heal(verify=True).clean
-        assert sorted(vol.listdir("/t")) == [temporary.name, "day.csv"], "it has been idle for less than a day"
+        assert raw_listdir_sync(vol, "/t") == [temporary.name, "day.csv"], "it has been idle for less than a day"
 
         vol.write_bytes(f"/t/{temporary.name}.saved", b"not temporary")
-        for name in vol.listdir("/t"):
+        for name in raw_listdir_sync(vol, "/t"):
             vol.utime(f"/t/{name}", (0, 0))
         assert vol.heal(verify=True).clean
         assert files_in_volume(vol) == {"day.csv": b"old", f"{temporary.name}.saved": b"not temporary"}
+        assert temporary.name not in raw_listdir_sync(vol, "/t")
     assert_clean(run, spec, STRICT.replicas)

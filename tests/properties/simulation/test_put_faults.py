@@ -9,6 +9,7 @@ from unittest import mock
 import anyio
 import pytest
 
+from tests.support.listings import raw_listdir
 from tests.support.protocol.relays import tree_of
 from tests.support.put_scenes import (
     ANOTHER_TOP,
@@ -88,7 +89,7 @@ def test_cancelled_put_is_atomic_and_removes_its_temporary_file():
                 await anyio.sleep(1)
                 before, contents = contents, await made.two.read_bytes(PATH)
                 assert contents in (before, new * 2)
-                assert await made.two.listdir("/d") == ["file"]
+                assert await raw_listdir(made.two, "/d") == ["file"]
                 if not scope.cancelled_caught:
                     break
             assert milliseconds > 20
@@ -198,9 +199,9 @@ def test_temporary_file_is_removed_after_a_brief_outage():
             await anyio.sleep(1)
             for name in made.disks:
                 made.network.accept_again(name)
-            assert len(await made.two.listdir("/d")) == 2
+            assert len(await raw_listdir(made.two, "/d")) == 2
             await anyio.sleep(15)
-            assert await made.two.listdir("/d") == ["file"]
+            assert await raw_listdir(made.two, "/d") == ["file"]
 
     testing.run(main, 0)
 
@@ -218,7 +219,7 @@ def test_failed_sync_of_a_directory_fails_every_put_that_shares_it():
                     for number in range(8):
                         group.start_soon(put, f"/d/{number}")
             await anyio.sleep(15)
-            assert await made.two.listdir("/d") == ["file"]
+            assert await raw_listdir(made.two, "/d") == ["file"]
 
     testing.run(main, 0)
 

@@ -208,9 +208,9 @@ def test_directory_that_the_caller_names_may_have_any_spelling(fs, folding):
 def test_get_writes_nothing_above_its_target(fs, out, top):
     fs.pipe({f"{top}/e/f": b"f", f"{top}/g": b"g"})
 
-    with pytest.raises(ValueError, match="outside the destination"):
-        fs.get(f"{top}/e/..", str(out), recursive=True)
-    assert files_in(out.parent) == {}
+    fs.get(f"{top}/e/..", str(out), recursive=True)
+
+    assert files_in(out.parent) == {f"{out.name}/e/f": "f", f"{out.name}/g": "g"}
 
 
 def test_missing_source_stops_a_get(fs, out):

@@ -4,6 +4,7 @@ import errno
 import os
 from collections.abc import Awaitable, Callable
 from pathlib import Path, PurePosixPath
+from typing import Any
 
 import attrs
 import pytest
@@ -131,8 +132,15 @@ async def test_walk_raises_errors_or_passes_them_to_onerror(
 
 async def test_rmtree_reports_a_directory_that_has_vanished(scratch: Volume, monkeypatch: pytest.MonkeyPatch) -> None:
     """It may have been renamed, and in the root no `rmdir` would notice that."""
+
+    async def move_first(volume: Volume, path: str, *args: Any) -> object:
+        if path == "/moved":
+            await volume.rename(path, "/elsewhere")
+        return await scan(volume, path, *args)
+
+    scan = Volume._scan_whole
     await scratch.mkdir("/moved")
-    unlistable(monkeypatch, "/moved", errno.ENOENT)
+    monkeypatch.setattr(Volume, "_scan_whole", move_first)
 
     with pytest.raises(FileNotFoundError):
         await scratch.rmtree("/")
