@@ -93,6 +93,7 @@ async def test_copy_keeps_target_if_free_space_is_unknown(faulty, tmp_path):
     (tmp_path / "f").write_bytes(b"x" * (1 << 20))
     async with volgraph.open(faulty) as vol:
         await vol.write_bytes("/f", b"old")
+        await vol.link("/f", "/link")  # so that it is written in place
         faulty.broken.add("statfs")
         with fails(errno.EIO):
             await Copy(LocalTree(), VolumeTree(vol)).run(str(tmp_path / "f"), "/f", True)

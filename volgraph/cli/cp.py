@@ -27,7 +27,7 @@ lazy from volgraph.translators.cluster.distribute import link_file_target
 
 from ..admin.membership import children_of_mirrors
 from ..copy import Copy, LocalTree, Tree
-from ..copy.copy import CopyCount, InsideBrick
+from ..copy.copy import CopyCount, InsideBrick, Written
 from ..copy.trees import Identity, VolumeReader, VolumeTree, bytes_in, identity_of
 from ..text import SpecWords, human
 from ..vfs.bricks import bricks_of
@@ -57,7 +57,7 @@ from .common import (
     with_divider,
     with_slash,
 )
-from .files import is_directory, last_name, warn_of_backslash
+from .files import DOTS, is_directory, last_name, warn_of_backslash
 
 log = get_logger()
 
@@ -119,9 +119,9 @@ def register(commands: Any) -> None:
         "cp",
         "Times, modes, links and extended attributes are preserved, as with cp -a. With -r, a symlink"
         " given as FROM is copied as a symlink; write FROM/ for the directory that it points to. If a"
-        " file cannot be copied completely, the error is printed and the partial file is removed, unless"
-        " it replaced an existing one. An existing file is left unchanged if there is too little free"
-        " space for the new one. `cp -r FROM/. TO` resumes an interrupted copy of a directory.",
+        " file cannot be copied completely, the error is printed and the partial file is removed. An"
+        " existing file is replaced atomically, which needs space for both versions, unless a rename would"
+        " change more than its contents. `cp -r FROM/. TO` resumes an interrupted copy of a directory.",
     )
     parser.add_argument("-r", action="store_true", help="copy directories recursively")
     parser.add_argument(
@@ -158,10 +158,13 @@ async def cp(args: argparse.Namespace) -> int:
             return VolumeTree(volume) if args.copy is None else OneCopy(volume, mirrors)
 
         there, destination_of = await _target(volume_of, target, len(sources) > 1)
+        written: Written | None = {} if len(sources) > 1 else None
         for source in sources:
             here = await tree_of(source)
             try:
-                count = await _copy(args, here, source, there, destination_of(source))
+                goal = destination_of(source)
+                copy = Copy(here, there, on_error=complain, written=written)
+                count = await _copy(args, copy, source, goal, is_named=goal is target)
             except OSError as error:
                 if isinstance(error, InsideBrick) and isinstance(target, VolumePath) and isinstance(source, str):
                     graph = (await volume_of(target.spec)).graph
@@ -307,6 +310,8 @@ async def _target(
         if not into:
             return target
         name = last_name(source)
+        if name in DOTS:  # the directory's entries are copied; `TO/..` would be outside the destination
+            name = ""
         goal = target.join(name) if isinstance(target, VolumePath) else tree.child(target, name)
         tree.require_valid(name, os.fspath(goal))
         return goal
@@ -324,9 +329,10 @@ def _may_be_there(path: str) -> bool:
 
 
 async def _copy(
-    args: argparse.Namespace, here: Tree, source: VolumePath | str, there: Tree, goal: VolumePath | str
+    args: argparse.Namespace, copy: Copy, source: VolumePath | str, goal: VolumePath | str, is_named: bool
 ) -> CopyCount:
-    path = os.fspath(source)
+    """Copy one source. `is_named` means that `goal` is TO itself, and not an entry of it."""
+    here, path = copy.source, os.fspath(source)
     st = await here.stat(path, False)
     follow = not mode_bits.S_ISLNK(st.st_mode) or await _follows(args, here, path)
     if follow and mode_bits.S_ISLNK(st.st_mode):
@@ -337,9 +343,8 @@ async def _copy(
     if str(goal).endswith(("/", os.sep) if isinstance(goal, str) else "/") and not mode_bits.S_ISDIR(st.st_mode):
         raise OSError(errno.ENOENT, NOT_MADE, str(goal))
     size = await _total_bytes(here, path, st) if watched() else None
-    with progress(f"{source} -> {goal}", size) as step:
-        copy = Copy(here, there, progress=step, on_error=complain)
-        return await copy.run(path, os.fspath(goal), follow)
+    with progress(f"{source} -> {goal}", size) as copy.progress:
+        return await copy.run(path, os.fspath(goal), follow, is_named)
 
 
 async def _total_bytes(tree: Tree, path: str, st: os.stat_result) -> int:

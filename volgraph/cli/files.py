@@ -7,6 +7,7 @@ import posixpath
 import stat as mode_bits
 import sys
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from time import localtime, strftime
 from typing import Any
 
@@ -42,6 +43,8 @@ from .common import (
 )
 
 type Work = Callable[[argparse.Namespace, Volume, VolumePath], Awaitable[None]]
+
+DOTS = (".", "..")
 
 
 def register(commands: Any) -> None:
@@ -252,6 +255,8 @@ async def rm(args: argparse.Namespace, volume: Volume, where: VolumePath) -> Non
         raise
     if not mode_bits.S_ISDIR(st.st_mode):
         await volume.unlink(where)
+    elif args.r and last_name(where) in DOTS:
+        raise OSError(errno.EINVAL, "refusing to remove '.' or '..'", str(where))
     elif args.r and not args.everything and st.st_ino == ROOT_GFID.ino:
         error = OSError(errno.EPERM, "refusing to remove the volume root", str(where))
         raise with_remedies(error, [Remedy("pass --everything to confirm")])
@@ -271,11 +276,19 @@ async def mv(args: argparse.Namespace) -> None:
             await warn_of_backslash(volume, new)
             goal = await destination_of(volume, old, new)
             await refuse_link_onto_its_file(volume, old, goal)
+            await _refuse_same_file(volume, old, goal)
             await volume.rename(old, goal)
         except OSError as error:
             await suggest_similar_path(volume, old, error)
             await suggest_mkdir(volume, new, error)
             raise
+
+
+async def _refuse_same_file(volume: Volume, old: VolumePath, new: VolumePath) -> None:
+    """Raise EINVAL if both paths name one object. A rename would succeed, and leave `old` in place."""
+    with suppress(FileNotFoundError, NotADirectoryError):  # the rename reports these
+        if os.path.samestat(await volume.lstat(old), await volume.lstat(new)):
+            raise OSError(errno.EINVAL, "Are the same file", str(old), None, str(new))
 
 
 async def warn_of_backslash(volume: Volume, typed: VolumePath) -> None:

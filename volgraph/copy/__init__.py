@@ -1,7 +1,8 @@
 """Copy files and trees into a volume, out of it, or between volumes, like `cp -a`.
 
-    copy   `Copy`, the algorithm
-    trees  `Tree`, the interface of a source or target, implemented by `LocalTree` and `VolumeTree`
+    copy         `Copy`, the algorithm
+    replacement  atomic replacement of a local file
+    trees        `Tree`, the interface of a source or target, implemented by `LocalTree` and `VolumeTree`
 
 The names are imported lazily: every `Volume` can copy trees, but few do.
 """

@@ -4,8 +4,8 @@ Like `cp -a`, a copy preserves modes, times (to the nanosecond), xattrs, symlink
 fifos, sockets and devices. When run as root, it also preserves owners.
 
 Copying a file may fail midway. A file that the copy created is then removed, because a partial file looks complete
-under its name. A file that already existed is left incomplete, and the error says so. It is not touched if the new
-contents are known not to fit (see `require_free_space`).
+under its name. A file that already existed is unchanged, unless it must be overwritten in place (see `Tree.replace`).
+It is then left incomplete, and the error says so.
 
 If the source or target is remote, directories, symlinks, new files and the blocks of a file are copied concurrently,
 within one budget of bytes in flight (see `Budget`). A file that replaces another is always copied on its own, as other
@@ -19,6 +19,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from functools import partial
 from itertools import groupby
+from typing import NamedTuple
 
 import anyio
 import attrs
@@ -29,7 +30,8 @@ from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
 from volgraph.graph.runtime.concurrency import BYTES_IN_FLIGHT, Budget, open_window, run_concurrently
 
 from ..vfs.dirs import ENTRIES_IN_FLIGHT, traverse
-from .trees import CLEAN_UP_SECONDS, NO_TARGET, Identity, Reader, Tree, Writer, bytes_in, identity_of
+from ..vfs.in_place import InPlaceOnly
+from .trees import CLEAN_UP_SECONDS, NO_TARGET, Identity, Reader, Replacement, Tree, Writer, bytes_in, identity_of
 
 log = get_logger()
 
@@ -96,7 +98,9 @@ class _Item:
     name: str = ""
     """Its name in the listing of its directory. Neither path may be used until both trees have accepted it."""
     is_top: bool = False
-    """Whether this is the path that the caller gave. Only there may a symlink be followed."""
+    """Whether this is the path that the caller gave. Only there may a symlink in the source be followed."""
+    follows: bool = False
+    """Whether a symlink at `there` is followed. It is only if the caller has named that very path."""
     only_new: bool = False
     """Marks a file that is copied concurrently with others. It must not replace an existing file."""
 
@@ -104,6 +108,10 @@ class _Item:
     def is_small_file(self) -> bool:
         """Whether this is a file with one link that fits the largest budget. Further links must wait for the first."""
         return mode_bits.S_ISREG(self.st.st_mode) and self.st.st_size <= BYTES_IN_FLIGHT and self.st.st_nlink == 1
+
+    @property
+    def has_holes(self) -> bool:
+        return bytes_in(self.st) < self.st.st_size
 
     def bytes_in_flight(self) -> int | None:
         """Return the entry's share of the budget, or None if it must be copied alone."""
@@ -113,6 +121,17 @@ class _Item:
         return 0 if is_plain_symlink or mode_bits.S_ISDIR(self.st.st_mode) else None
 
 
+class _Origin(NamedTuple):
+    """The source of something that was written."""
+
+    tree: Tree
+    identity: Identity
+
+
+type Written = dict[str | Identity, _Origin]
+"""What one call has written: each path except directories, and each existing file that has several hard links."""
+
+
 @define(eq=False)
 class Copy:
     """One copy operation, of a file or of a directory with everything below it.
@@ -120,6 +139,9 @@ class Copy:
     `on_error` is called with the error for each entry that cannot be copied, and the copy continues. Without
     `on_error`, the first error aborts the copy. `progress` is called with each finished path and the number of bytes
     copied since the last call; for a large file it is called several times.
+
+    One call never overwrites what it has written: the second entry fails with EEXIST. A call that copies several
+    sources into one directory passes the same `written` for each.
     """
 
     source: Tree
@@ -127,10 +149,15 @@ class Copy:
     choose: Choose | None = None
     progress: Progress | None = None
     on_error: OnError | None = None
+    written: Written | None = None
     count: CopyCount = field(init=False, factory=CopyCount)
+    _overwritten: Written = field(init=False, factory=dict)
+    """In place of `written`, for hard links alone. One source has no path twice."""
     _first: dict[Identity, tuple[str, int]] = field(init=False, factory=dict)
     """For each hard-linked file: the path of its copy, and the number of links not seen yet."""
     _bricks: frozenset[Identity] = field(init=False, default=frozenset())
+    _top: Identity | None = field(init=False, default=None)
+    """The source, if it is in the target's tree."""
     _goal: int = field(init=False, default=0)
     """The inode number of the top directory in the target."""
     _batch_bytes: Counter[str] = field(init=False, factory=Counter)
@@ -146,17 +173,19 @@ class Copy:
     _budget: Budget = field(init=False, factory=Budget)
     """It also bounds what a pool places before the files have used any space."""
 
-    async def run(self, path: str, goal: str, follow: bool = True) -> CopyCount:
+    async def run(self, path: str, goal: str, follow: bool = True, follow_goal: bool = True) -> CopyCount:
         """Copy `path` recursively to `goal`. If `follow` is false, a symlink at `path` is copied as a symlink.
 
+        Pass `follow_goal=False` if the last name of `goal` comes from the source, so that it cannot lead elsewhere.
         Raise EINVAL if `goal` is the source or is inside it.
         """
         for name in ("choose", "progress", "on_error"):
             if not (getattr(self, name) is None or callable(getattr(self, name))):
                 raise TypeError(f"{name} must be a function")  # fail before a file is half replaced
-        top = _Item(path, goal, await self.source.stat(path, follow), is_top=True)
+        top = _Item(path, goal, await self.source.stat(path, follow), is_top=True, follows=follow_goal)
         await self._refuse_into_itself(top)
         self._bricks = self.target.bricks()
+        self._top = identity_of(top.st) if self.source == self.target else None
         self._is_remote = self.source.is_remote or self.target.is_remote
         try:
             await traverse(
@@ -175,6 +204,8 @@ class Copy:
             self.target.require_valid(item.name, item.there)
             if mode_bits.S_ISDIR(item.st.st_mode):
                 await self._directory(item, todo)
+            elif self._is_written(item):
+                log.debug("%r has already been copied", self.source.named(item.here))
             elif item.only_new:
                 await self._copy_in_batch(item, todo)
             elif item.st.st_nlink or item.is_top:
@@ -209,6 +240,7 @@ class Copy:
         else:
             self.count.files += 1
             self.count.bytes += self._batch_bytes[item.there]
+            self._record_written(item)
             self._report_progress(item)
         finally:
             del self._batch_bytes[item.there]
@@ -232,7 +264,7 @@ class Copy:
 
         async def finish(item: _Item) -> None:
             with best_effort(log):
-                if mode_bits.S_ISDIR((await self.target.stat(item.there, item.is_top)).st_mode):
+                if mode_bits.S_ISDIR((await self.target.stat(item.there, item.follows)).st_mode):
                     await self._finish(item)
 
         with anyio.move_on_after(CLEAN_UP_SECONDS, shield=True):
@@ -242,8 +274,7 @@ class Copy:
     async def _directory(self, item: _Item, todo: list[_Item]) -> None:
         """Create a directory or use the existing one, then add its entries to `todo`.
 
-        The top-level target may be a symlink to a directory, because the caller named it. No symlink below it is
-        followed.
+        The target may be a symlink to a directory only if the caller named it.
         """
         if identity_of(item.st) in self._bricks:
             raise _in_a_brick(self.source, item.here)
@@ -252,8 +283,11 @@ class Copy:
         try:
             await self.target.mkdir(item.there)
         except FileExistsError:
-            if not mode_bits.S_ISDIR((await self.target.stat(item.there, item.is_top)).st_mode):
+            found = await self.target.stat(item.there, item.follows)
+            if not mode_bits.S_ISDIR(found.st_mode):
                 raise
+            if identity_of(found) == self._top:  # as in `cp -r d/. .` with a `d/d`: it would overwrite unread files
+                raise self._itself(item) from None
         except BaseException as error:
             if not isinstance(error, Exception):  # after a cancellation, the directory may exist
                 self._unfinished[item.there] = item
@@ -278,24 +312,25 @@ class Copy:
 
     async def _other(self, item: _Item) -> None:
         st, mode = item.st, item.st.st_mode
+        await self._refuse_same_file(item)
         if await self._linked(item):
             self.count.links += 1
         elif mode_bits.S_ISREG(mode):
-            await self._refuse_same_file(item)
             await self._file(item)
             self.count.files += 1
         elif mode_bits.S_ISLNK(mode):
             target = await self.source.readlink(item.here)
             to_directory = host.IS_WINDOWS and await self._leads_to_directory(item)
-            await self._replacing(item.there, lambda: self.target.symlink(target, item.there, to_directory))
+            await self._create_entry(item, lambda path: self.target.symlink(target, path, to_directory))
             await self.target.finish(item.there, st, await self.source.xattrs(item.here, False))
             self.count.symlinks += 1
         else:
-            await self._replacing(item.there, lambda: self.target.mknod(item.there, mode, getattr(st, "st_rdev", 0)))
+            await self._create_entry(item, lambda path: self.target.mknod(path, mode, getattr(st, "st_rdev", 0)))
             await self.target.finish(item.there, st, await self.source.xattrs(item.here, False))
             self.count.specials += 1
         if st.st_nlink > 1:
             self._remember(item)
+        self._record_written(item)
         self._report_progress(item)
 
     async def _leads_to_directory(self, link: _Item) -> bool:
@@ -303,13 +338,46 @@ class Copy:
             return mode_bits.S_ISDIR((await self.source.stat(link.here, True)).st_mode)
         return False
 
-    async def _replacing(self, path: str, make: Callable[[], Awaitable[None]]) -> None:
-        """Create an entry. If the name is taken, replace the existing entry unless it is a directory."""
+    async def _create_entry(self, item: _Item, make: Callable[[str], Awaitable[None]]) -> None:
+        """Create an entry that needs no data. If the name is taken, replace its entry unless that is a directory."""
         try:
-            await make()
+            await make(item.there)
         except FileExistsError:
-            await self.target.unlink(path)
-            await make()
+            await self._replace_entry(item, make)
+
+    async def _replace_entry(self, item: _Item, make: Callable[[str], Awaitable[None]]) -> None:
+        await self._refuse_entry_onto_itself(item)
+        staged = await self.target.staged_beside(item.there)
+        try:
+            await make(staged)
+            await self.target.publish(staged, item.there, mode_bits.S_ISREG(item.st.st_mode), self.source.run_blocking)
+        except BaseException as error:  # an error or a cancellation
+            with anyio.move_on_after(CLEAN_UP_SECONDS, shield=True), best_effort(log):
+                await self.target.unlink(staged)
+            if isinstance(error, OSError):
+                error.filename, error.filename2 = self.target.named(item.there), None
+            raise
+
+    # --- what this call has written ----------------------------------------------------------------------------------
+
+    def _origin(self, item: _Item) -> _Origin:
+        return _Origin(self.source, identity_of(item.st))
+
+    def _is_written(self, item: _Item) -> bool:
+        """Return whether an earlier source has written this very entry there. Raise EEXIST if it wrote another."""
+        if self.written is None or item.there not in self.written:
+            return False
+        if self.written[item.there] != self._origin(item) or not item.st.st_ino:  # some file systems have no numbers
+            raise self._would_overwrite(item)
+        return True
+
+    def _record_written(self, item: _Item) -> None:
+        if self.written is not None:
+            self.written[item.there] = self._origin(item)
+
+    def _would_overwrite(self, item: _Item) -> OSError:
+        source, target = self.source.named(item.here), self.target.named(item.there)
+        return OSError(errno.EEXIST, "Would overwrite what this copy has just written", source, None, target)
 
     # --- hard links --------------------------------------------------------------------------------------------------
 
@@ -319,12 +387,20 @@ class Copy:
         if first is None:
             return False
         try:
-            await self._replacing(item.there, lambda: self.target.link(first[0], item.there))
+            await self._link(item, first[0])
         except OSError as error:
             if error.errno not in NO_LINK:
                 raise
             return False
         return True
+
+    async def _link(self, item: _Item, first: str) -> None:
+        try:
+            await self.target.link(first, item.there)
+        except FileExistsError:
+            wanted, found = await self.target.stat(first, False), await self.target.stat(item.there, False)
+            if not (wanted.st_ino and os.path.samestat(wanted, found)):  # a rename onto the same file does nothing
+                await self._replace_entry(item, partial(self.target.link, first))
 
     def _remember(self, item: _Item) -> None:
         key = identity_of(item.st)
@@ -339,14 +415,80 @@ class Copy:
     async def _file(self, item: _Item) -> None:
         async with self.source.reading(item.here, item.is_top) as reader:
             try:
-                if not await self._create_inline(item, reader):
-                    await refuse_aliased_source(
-                        item.st, self.source.named(item.here), self.target, item.there, item.is_top
-                    )
-                    await self._filled(item, reader)
+                if not (await self._create_inline(item, reader) or await self._create(item, reader)):
+                    await self._overwrite(item, reader)
             except PermissionError:
                 if not await self._is_identical(item, reader):
                     raise
+
+    async def _create(self, item: _Item, reader: Reader) -> bool:
+        """Create a file and write its data. Return False if the name is taken, unless the item is `only_new`."""
+        try:
+            await self._write_in_place(item, reader, only_new=True)
+        except FileExistsError:
+            if item.only_new:
+                raise
+            return False
+        return True
+
+    async def _overwrite(self, item: _Item, reader: Reader) -> None:
+        """Copy a file to a name that is taken."""
+        await refuse_aliased_source(item.st, self.source.named(item.here), self.target, item.there, item.follows)
+        old = await _found(self.target, item.there, item.follows)
+        if old is not None and mode_bits.S_ISLNK(old.st_mode):
+            text = "Is a symlink, which a copy follows only if it is named as the destination"
+            raise OSError(errno.ELOOP, text, self.target.named(item.there))
+        if old is None or not mode_bits.S_ISREG(old.st_mode):  # a dangling symlink, or a device
+            await self._write_in_place(item, reader)
+        elif old.st_nlink > 1:
+            await self._overwrite_hard_link(item, reader, old)
+        else:
+            await self._overwrite_file(item, reader, old)
+
+    async def _overwrite_hard_link(self, item: _Item, reader: Reader, old: os.stat_result) -> None:
+        """The file's other names get the data too, and this call may already have written one of them."""
+        written = self._overwritten if self.written is None else self.written
+        if identity_of(old) in written and not await self._has_same_bytes(item, reader, old):
+            raise self._would_overwrite(item)
+        await self._overwrite_file(item, reader, old)
+        written[identity_of(old)] = self._origin(item)
+
+    async def _overwrite_file(self, item: _Item, reader: Reader, old: os.stat_result) -> None:
+        """Replace a regular file atomically if possible.
+
+        One with the source's mtime and data only gets its attributes, so resuming a copy needs no space and no syncs.
+        """
+        st, target = item.st, self.target
+        has_same_time = target.stored_attributes(old)[1] == target.stored_attributes(st)[1]
+        if has_same_time and await self._may_keep_data(item, reader, old):
+            async with target.writing(item.there, item.follows, lambda made: None, keeps=True) as writer:
+                await self._finish_file(item, reader, writer)
+            self._count_bytes(item, st.st_size)
+        elif not await self._replace(item, reader):
+            await self._write_in_place(item, reader, keeps=await self._may_keep_data(item, reader, old))
+
+    async def _may_keep_data(self, item: _Item, reader: Reader, old: os.stat_result) -> bool:
+        """A source with holes is not compared, since reading them can take far longer than the copy."""
+        return not item.has_holes and await self._has_same_bytes(item, reader, old)
+
+    async def _replace(self, item: _Item, reader: Reader) -> bool:
+        """Replace a file atomically. Return False if it is unchanged, and must be overwritten in place."""
+        fill, finish = partial(self._fill, item, reader), partial(self._finish_file, item, reader)
+        new, bytes_before = Replacement(bytes_in(item.st), fill, finish, self.source.run_blocking), self.count.bytes
+        try:
+            await self.target.replace(item.there, item.follows, new)
+        except InPlaceOnly as reason:
+            log.info("writing %r in place: %s", self.target.named(item.there), str(reason))
+            self.count.bytes, self._reported_bytes = bytes_before, min(self._reported_bytes, bytes_before)
+            return False
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                raise
+            if not item.st.st_size:  # emptying a file needs no space, and is a way to free some
+                return False
+            error.add_note("replacing a file needs space for both versions")
+            raise
+        return True
 
     async def _is_identical(self, item: _Item, reader: Reader) -> bool:
         """Return whether the target is already identical.
@@ -354,24 +496,23 @@ class Copy:
         A repeated copy cannot write to the read-only files that it created earlier, and does not need to.
         """
         try:
-            st, there = item.st, await self.target.stat(item.there, item.is_top)
+            st, there = item.st, await self.target.stat(item.there, item.follows)
             is_alike = self.target.stored_attributes(there) == self.target.stored_attributes(st)
-            return is_alike and await self._has_same_bytes(item, reader)
+            return is_alike and await self._has_same_bytes(item, reader, there)
         except OSError as error:
             log_ignored(log, error)
             return False
 
-    async def _has_same_bytes(self, item: _Item, reader: Reader) -> bool:
+    async def _has_same_bytes(self, item: _Item, reader: Reader, there: os.stat_result) -> bool:
         """Compare the target with the source. An unreadable target counts as different, since a copy replaces it.
 
         An error of the source is raised. Otherwise the target would be truncated for data that cannot be read.
         """
-        is_reading_source = False
+        st, is_reading_source = item.st, False
+        if not mode_bits.S_ISREG(there.st_mode) or there.st_size != st.st_size:
+            return False
         try:
-            st, there = item.st, await self.target.stat(item.there, item.is_top)
-            if not mode_bits.S_ISREG(there.st_mode) or there.st_size != st.st_size:
-                return False
-            async with self.target.reading(item.there, item.is_top) as other:
+            async with self.target.reading(item.there, item.follows) as other:
                 offset = 0
                 while data := await other.read(COMPARED_BYTES, offset):
                     is_reading_source = True
@@ -385,40 +526,43 @@ class Copy:
                 raise
             log_ignored(log, error)
             return False
-        return offset == st.st_size
+        return offset == st.st_size and not await reader.read(1, offset)  # a file in /proc reports no size
 
     async def _create_inline(self, item: _Item, reader: Reader) -> bool:
         """Create a small file atomically if the target supports that. Return whether it was created."""
         st, most = item.st, self.target.whole_max
-        if st.st_size > most or bytes_in(st) < st.st_size:
+        if st.st_size > most or item.has_holes:
             return False
         contents = await reader.read(st.st_size + 1, 0)
         if len(contents) != st.st_size or await reader.read(1, len(contents)):  # it is being modified
             return False
-        if not await self.target.make_whole(item.there, item.is_top, st, contents, await reader.xattrs()):
+        if not await self.target.make_whole(item.there, item.follows, st, contents, await reader.xattrs()):
             return False
         self._count_bytes(item, len(contents))
         return True
 
-    async def _filled(self, item: _Item, reader: Reader) -> None:
+    async def _fill(self, item: _Item, reader: Reader, writer: Writer, keeps: bool = False) -> None:
+        if item.has_holes:
+            await writer.truncate(await self._with_holes(item, reader, writer))
+        else:
+            end = await self._range(item, reader, writer, 0, None)
+            if keeps and end < item.st.st_size:  # the source has shrunk meanwhile
+                await writer.truncate(end)
+
+    async def _finish_file(self, item: _Item, reader: Reader, writer: Writer) -> None:
+        await writer.finish(item.st, await reader.xattrs())
+
+    async def _write_in_place(self, item: _Item, reader: Reader, only_new: bool = False, keeps: bool = False) -> None:
         """Create the target file, or truncate the existing one, and write the data.
 
-        A file that already has the same data is not truncated: otherwise a repeated copy that is interrupted again
-        would destroy a complete file. It is still overwritten, as only one of its replicas was compared.
+        With `keeps`, the file already has the same data, and is not truncated: an interruption would destroy it.
         """
-        st, has_holes = item.st, bytes_in(item.st) < item.st.st_size
-        keeps = st.st_size > 0 and not (has_holes or item.only_new) and await self._has_same_bytes(item, reader)
         begun: list[Identity | None] = []
         try:
-            writing = self.target.writing(item.there, item.is_top, begun.append, bytes_in(st), item.only_new, keeps)
+            writing = self.target.writing(item.there, item.follows, begun.append, bytes_in(item.st), only_new, keeps)
             async with writing as writer:
-                size: int | None
-                if has_holes:
-                    size = await self._with_holes(item, reader, writer)
-                else:
-                    end = await self._range(item, reader, writer, 0, None)
-                    size = end if keeps and end < st.st_size else None  # the source has shrunk meanwhile
-                await writer.finish(st, size, await reader.xattrs())
+                await self._fill(item, reader, writer, keeps)
+                await self._finish_file(item, reader, writer)
         except BaseException as error:  # an error or a cancellation
             stays = bool(begun) and not (keeps and begun[0] is None)
             try:
@@ -435,7 +579,7 @@ class Copy:
         """
         with anyio.move_on_after(CLEAN_UP_SECONDS, shield=True):
             try:
-                there = await _found(self.target, item.there, item.is_top and made is None)
+                there = await _found(self.target, item.there, item.follows and made is None)
                 if made is None:
                     return there is not None and mode_bits.S_ISREG(there.st_mode)  # a device is not left incomplete
                 if there is not None and identity_of(there) == made:
@@ -539,28 +683,27 @@ class Copy:
         """
         here, there = top.here, top.there
         if mode_bits.S_ISLNK(top.st.st_mode):  # a symlink is copied as such, so check its directory, not its target
-            await self._refuse_link_onto_itself(top)
             here, there = self.source.parent(here), self.target.parent(there)
         elif self.source == self.target and await _is_inside(self.target, there, {identity_of(top.st)}):
             raise self._itself(top)
         await refuse_brick(self.target, there, self.source)
         await refuse_brick(self.source, here, self.target)
 
-    async def _refuse_link_onto_itself(self, link: _Item) -> None:
-        """Raise EINVAL if the target is the symlink itself or the file it points to, which would be removed."""
-        there = await _found(self.target, link.there, False) if self.source == self.target else None
+    async def _refuse_entry_onto_itself(self, item: _Item) -> None:
+        """Raise EINVAL if the entry to be replaced is the source itself, or the file that the source points to."""
+        there = await _found(self.target, item.there, False) if self.source == self.target else None
         if there is None:
             return
-        own = {identity_of(link.st)}
+        own = {identity_of(item.st)}
         with ignoring(log, *NO_TARGET):  # a dangling symlink
-            own.add(identity_of(await self.source.stat(link.here, True)))
+            own.add(identity_of(await self.source.stat(item.here, True)))
         if identity_of(there) in own:
-            raise self._itself(link)
+            raise self._itself(item)
 
     async def _refuse_same_file(self, item: _Item) -> None:
         """Raise EINVAL if the target is a hard link to the source. Opening it would truncate the data to be read."""
         if item.st.st_nlink > 1 and self.source == self.target:
-            there = await _found(self.target, item.there, item.is_top)
+            there = await _found(self.target, item.there, item.follows)
             if there is not None and identity_of(there) == identity_of(item.st):
                 raise self._itself(item)
 

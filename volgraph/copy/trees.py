@@ -2,9 +2,9 @@
 
 Paths are str; names that are not text go through `host.fsdecode`.
 
-A file is replaced by truncating and overwriting it in place, so that its hard links and open descriptors see the new
-contents. If the disk then filled up, both versions would be lost. So a copy that cannot fit is refused in advance. If
-in doubt, it is attempted.
+An existing file is replaced by a rename, unless that would change more than its contents. It is then truncated and
+overwritten in place. If the disk filled up, both versions would be lost, so such a copy is refused in advance if it
+cannot fit. If in doubt, it is attempted.
 """
 
 import errno
@@ -27,7 +27,6 @@ from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
 from volgraph.graph.runtime.local_names import LocalNames, require_storable
 from volgraph.graph.transparency import look_through
 from volgraph.graph.xdata import HOLDER_KEY
-from volgraph.translators.storage.base import FILE_SYSTEM_XATTRS, HOST_XATTRS
 lazy from volgraph.graph.status.tree import NodeStatus
 lazy from volgraph.translators.storage.changelog import is_arbiter_marker
 
@@ -36,6 +35,10 @@ from ..vfs.bricks import bricks_of
 from ..vfs.dirs import stat_result
 from ..vfs.file import IO_BYTES_MAX, File, Mode
 from ..vfs.file_ops import VolumeFiles
+from ..vfs.put import OVERWRITE, Upload
+from ..vfs.staging import choose_staged_name, is_staged
+from ..vfs.xattr_names import CAPABILITY, NEVER_COPIED
+from .replacement import RunBlocking, local_replacement, staged_beside
 lazy from ..admin import admin_of
 
 log = get_logger()
@@ -152,9 +155,21 @@ class Writer(Protocol):
 
     async def write(self, data: Buffer, offset: int) -> None: ...
 
-    async def finish(self, st: os.stat_result, size: int | None, xattrs: Mapping[str, bytes]) -> None:
-        """Set owner, xattrs, mode and times. Also set `size` if given, as the file may end in a hole."""
+    async def truncate(self, size: int) -> None: ...
+
+    async def finish(self, st: os.stat_result, xattrs: Mapping[str, bytes]) -> None:
+        """Set owner, xattrs, mode and times."""
         ...
+
+
+class Replacement(NamedTuple):
+    """How to produce the new version of a file."""
+
+    needs: int
+    """The space for its data, in bytes."""
+    fill: Callable[[Writer], Awaitable[None]]
+    finish: Callable[[Writer], Awaitable[None]]
+    run_blocking: RunBlocking
 
 
 class Tree(Protocol):
@@ -201,6 +216,17 @@ class Tree(Protocol):
         """
         ...
 
+    async def replace(self, path: str, follow: bool, new: Replacement) -> None:
+        """Replace an existing file atomically by one that starts with its owner, mode, ACL and xattrs.
+
+        Raise `InPlaceOnly` if that is impossible, perhaps after the data was written.
+        """
+        ...
+
+    def run_blocking(self, call: Callable[..., object], *args: object) -> Awaitable[object]:
+        """Make a slow system call. A volume uses a thread, since its connections need the event loop."""
+        ...
+
     @property
     def whole_max(self) -> int:
         """The maximum file size for `make_whole`, or -1 if that is not supported."""
@@ -217,6 +243,15 @@ class Tree(Protocol):
     async def mknod(self, path: str, mode: int, device: int) -> None: ...
     async def link(self, old: str, new: str) -> None: ...
     async def unlink(self, path: str) -> None: ...
+
+    async def staged_beside(self, path: str) -> str:
+        """Return an unused path for an entry that is to be renamed to `path`."""
+        ...
+
+    async def publish(self, staged: str, path: str, is_file: bool, run_blocking: RunBlocking) -> None:
+        """Rename an entry over another that is not a directory. A regular file is synced first."""
+        ...
+
     async def finish(self, path: str, st: os.stat_result, xattrs: Mapping[str, bytes]) -> None:
         """Set owner, xattrs, mode and times of anything but a regular file."""
         ...
@@ -235,16 +270,6 @@ NO_STATFS = frozenset((errno.EOPNOTSUPP, errno.ENOSYS))
 
 PRIVATE = 0o600
 """The permissions of a file until its copy is complete."""
-
-CAPABILITY = "security.capability"
-"""The xattr for file capabilities. A write or a change of owner removes it, so it is set last."""
-
-NEVER_COPIED = (
-    *("trusted.afr.", "trusted.gfid", "trusted.pgfid.", "trusted.glusterfs.", "trusted.volgraph."),
-    *HOST_XATTRS,
-    *FILE_SYSTEM_XATTRS,
-)
-"""Prefixes of the xattrs by which a brick or the system describes one particular object."""
 
 
 def kept(xattrs: Mapping[str, bytes], user: User) -> dict[str, bytes]:
@@ -357,12 +382,20 @@ class LocalWriter:
                 view = view[os.write(self.fd, view) :]
             self._offset = offset + len(data)
 
-    async def finish(self, st: os.stat_result, size: int | None, xattrs: Mapping[str, bytes]) -> None:
-        if not mode_bits.S_ISREG(os.fstat(self.fd).st_mode):  # a device, such as /dev/null, keeps its attributes
+    @property
+    def _is_file(self) -> bool:
+        """False for a device, such as /dev/null, which keeps its attributes."""
+        return mode_bits.S_ISREG(os.fstat(self.fd).st_mode)
+
+    async def truncate(self, size: int) -> None:
+        if self._is_file:
+            with naming(self.path):
+                os.ftruncate(self.fd, size)
+
+    async def finish(self, st: os.stat_result, xattrs: Mapping[str, bytes]) -> None:
+        if not self._is_file:
             return
         with naming(self.path):
-            if size is not None:
-                os.ftruncate(self.fd, size)
             owned = _chown(self.fd, st)
             _set_xattrs(self.fd, xattrs)
             if not host.IS_WINDOWS:
@@ -417,6 +450,8 @@ class LocalTree:
     async def entries(self, path: str) -> AsyncIterator[tuple[str, os.stat_result]]:
         with os.scandir(path) as listed:
             for entry in listed:
+                if is_staged(host.fsencode(entry.name)):  # a volume's listings omit these too
+                    continue
                 try:
                     st = local_stat(entry.path, False)
                 except FileNotFoundError:
@@ -463,6 +498,15 @@ class LocalTree:
         if writer.deferred is not None:
             await self.finish(path, writer.deferred, {})
 
+    async def replace(self, path: str, follow: bool, new: Replacement) -> None:
+        async with local_replacement(path, follow, new.run_blocking) as fd:
+            writer = LocalWriter(path, fd)
+            await new.fill(writer)
+            await new.finish(writer)
+
+    async def run_blocking(self, call: Callable[..., object], *args: object) -> object:
+        return call(*args)
+
     @property
     def whole_max(self) -> int:
         return -1
@@ -480,17 +524,11 @@ class LocalTree:
 
     async def symlink(self, target: str, path: str, to_directory: bool = False) -> None:
         if not host.IS_WINDOWS:
-            return self._names.create(path, lambda: os.symlink(target, path))
+            self._names.create(path, lambda: os.symlink(target, path))
+            return
         for name in target.split("/"):
             require_storable(name, f"{path} -> {target}")
-        try:
-            self._names.create(path, lambda: _windows_symlink(target, path, to_directory))
-        except FileExistsError:  # the caller removes the entry next, and few users may create a symlink
-            trial = self.child(self.parent(path), f".{os.urandom(6).hex()}")
-            with naming(path):
-                _windows_symlink(target, trial, to_directory)
-            os.unlink(trial)
-            raise
+        self._names.create(path, lambda: _windows_symlink(target, path, to_directory))
 
     async def mknod(self, path: str, mode: int, device: int) -> None:
         if host.IS_LINUX and hasattr(os, "mknod"):  # a device number means another device elsewhere
@@ -501,18 +539,26 @@ class LocalTree:
             raise OSError(errno.EOPNOTSUPP, "This system cannot store such a special file", path)
 
     async def link(self, old: str, new: str) -> None:
-        if not host.IS_WINDOWS:
-            return self._names.create(new, lambda: os.link(old, new, follow_symlinks=False))
-        try:
+        if host.IS_WINDOWS:
             self._names.create(new, lambda: os.link(old, new))
-        except FileExistsError:  # a repeated copy could not remove a read-only link, and does not need to
-            st = os.lstat(old)
-            if not (st.st_ino and os.path.samestat(st, os.lstat(new))):
-                raise
+        else:
+            self._names.create(new, lambda: os.link(old, new, follow_symlinks=False))
 
     async def unlink(self, path: str) -> None:
         os.unlink(path)
         self._names.record_removal(path)
+
+    async def staged_beside(self, path: str) -> str:
+        return staged_beside(path)
+
+    async def publish(self, staged: str, path: str, is_file: bool, run_blocking: RunBlocking) -> None:
+        if is_file and not host.IS_WINDOWS:  # there, a sync needs the permission to write
+            with opened(staged, os.O_RDONLY, False) as fd:
+                await run_blocking(os.fsync, fd)
+        if host.IS_WINDOWS and (os.path.isdir(staged) or os.path.isdir(path)):
+            os.unlink(path)  # no rename replaces a symlink to a directory; a real directory is refused
+        os.replace(staged, path)
+        self._names.record_removal(staged)
 
     async def finish(self, path: str, st: os.stat_result, xattrs: Mapping[str, bytes]) -> None:
         follow = mode_bits.S_ISDIR(st.st_mode)
@@ -661,9 +707,10 @@ class VolumeWriter:
     async def write(self, data: Buffer, offset: int) -> None:
         await self.file.pwrite(data, offset)
 
-    async def finish(self, st: os.stat_result, size: int | None, xattrs: Mapping[str, bytes]) -> None:
-        if size is not None:
-            await self.file.truncate(size)
+    async def truncate(self, size: int) -> None:
+        await self.file.truncate(size)
+
+    async def finish(self, st: os.stat_result, xattrs: Mapping[str, bytes]) -> None:
         await _finish(
             self.file.set_attributes, lambda name, value: self.file.set_xattrs({name: value}), st, xattrs, self.user
         )
@@ -765,15 +812,28 @@ class VolumeTree:
             raise
         begun(made)
         async with file:
-            if needs >= PLACED_BYTES_MIN and made is not None:
+            if made is not None:
                 await self._place(file, needs)
             yield VolumeWriter(file, self._user)
+
+    async def replace(self, path: str, follow: bool, new: Replacement) -> None:
+        async def fill(file: File) -> None:
+            await self._place(file, new.needs)
+            await new.fill(VolumeWriter(file, self._user))
+
+        upload = Upload(self.volume, path, policy=OVERWRITE)
+        await upload.store_file(fill, lambda file: new.finish(VolumeWriter(file, self._user)), new.needs)
+
+    def run_blocking(self, call: Callable[..., object], *args: object) -> Awaitable[object]:
+        return self.volume.graph.seams.blocking.run(call, *args)
 
     async def _place(self, file: File, needs: int) -> None:
         """If a new file is on a disk of a pool that is too small for it, allocate its space, which moves it.
 
         Other files are not preallocated, since that would turn off compression on Btrfs.
         """
+        if needs < PLACED_BYTES_MIN:
+            return
         with best_effort(log):  # if the file does not fit anywhere, a write reports that
             space = await self._space_for(Loc(file._fd.gfid))
             if HOLDER_KEY in (space.xdata or ()) and space.room < needs:
@@ -788,7 +848,7 @@ class VolumeTree:
         self, path: str, follow: bool, needs: int, only_new: bool, keeps: bool
     ) -> tuple[File, Identity | None]:
         try:
-            file = await self.volume._open(path, NEW, PRIVATE, follow)
+            file = await self.volume._open(path, NEW, PRIVATE, follow, needs)
             return file, (0, file._fd.gfid.ino)
         except FileExistsError:
             if only_new:
@@ -857,6 +917,16 @@ class VolumeTree:
 
     async def unlink(self, path: str) -> None:
         await self.volume.unlink(path)
+
+    async def staged_beside(self, path: str) -> str:
+        directory, name = self.parent(path), host.fsencode(posixpath.basename(path))
+        gfid = (await self.volume._find(directory, True)).gfid
+        return self.child(directory, host.fsdecode(choose_staged_name(self.volume.graph, gfid, name)))
+
+    async def publish(self, staged: str, path: str, is_file: bool, run_blocking: RunBlocking) -> None:
+        if is_file:
+            await self.volume.fsync(staged)
+        await self.volume.rename(staged, path)
 
     async def finish(self, path: str, st: os.stat_result, xattrs: Mapping[str, bytes]) -> None:
         follow = mode_bits.S_ISDIR(st.st_mode)

@@ -1,5 +1,6 @@
 """cp of directories and of several sources: where each copy goes, errors, and the progress bar."""
 
+import errno
 import os
 import pty
 import re
@@ -10,6 +11,7 @@ import pytest
 
 import volgraph
 from tests.support.commands import VOLGRAPH, Runner, runner
+from volgraph.unsynced import UnsyncedChanges
 
 MEMORY = "volume m\n  type storage/posix\n  option directory {directory}\nend-volume\n"
 MEBI = 1 << 20
@@ -177,3 +179,61 @@ def test_cp_refuses_symlink_onto_itself_or_its_target(run: Runner, goal: str) ->
     refused = "volgraph: m.vol:/cover: Cannot be copied onto or into itself\n"
     assert run("cp", "-r", "m.vol:/cover", f"m.vol:{goal}") == (1, "", refused)
     assert run("cat", "m.vol:/cover") == (0, "one", "")
+
+
+def write(**files: str) -> None:
+    """Create local files. An underscore in a name separates directories."""
+    for name, text in files.items():
+        path = Path(*name.split("_"))
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text)
+
+
+@pytest.mark.parametrize("end", ["..", "../"])
+def test_cp_of_parent_directory_stays_inside_destination(run: Runner, end: str) -> None:
+    write(project_notes="new", project_build_out="out", notes="old", here_notes="old", here_backup_older="")
+    run("cp", "-r", "here/.", "m.vol:/")
+
+    assert run("cp", "-r", f"project/build/{end}", "m.vol:/backup") == (0, "", "")
+    assert run("cat", "m.vol:/notes", "m.vol:/backup/notes") == (0, "oldnew", "")
+    assert run("cp", "-r", f"m.vol:/backup/build/{end}", "here/backup") == (0, "", "")
+    assert (Path("here/notes").read_text(), Path("here/backup/notes").read_text()) == ("old", "new")
+
+
+@pytest.mark.parametrize(
+    ("sources", "copy"), [(("a/d/f", "b/d/f"), "f"), (("a/d", "b/d"), "d/f"), (("a/.", "b/d"), "d/f")]
+)
+def test_cp_does_not_overwrite_what_it_has_just_written(run: Runner, sources: tuple[str, str], copy: str) -> None:
+    write(a_d_f="beach", b_d_f="hills", other="other")
+    status, _, error = run("cp", "-r", *sources, "other", "m.vol:/")
+
+    assert (status, error.count("\n")) == (1, 1)
+    assert f"b/d/f -> m.vol:/{copy}" in error
+    assert run("cat", f"m.vol:/{copy}", "m.vol:/other") == (0, "beachother", "")
+
+
+def test_cp_accepts_one_source_twice(run: Runner) -> None:
+    write(d_f="text")
+
+    assert run("cp", "-r", "d/f", "d/.", "./d/f", "m.vol:/") == (0, "", "")
+
+
+@pytest.mark.parametrize("source", ["file", "directory"])
+def test_cp_follows_no_symlink_that_is_named_after_a_source(run: Runner, source: str) -> None:
+    write(file="new", directory_f="new", old_file="old", old_directory_f="old")
+    os.mkdir("old/into")
+    os.symlink(f"../{source}", f"old/into/{source}")
+    run("cp", "-r", "old/.", "m.vol:/")
+
+    assert run("cp", "-r", source, "m.vol:/into")[0] == 1
+    assert run("cat", "m.vol:/file", "m.vol:/directory/f") == (0, "oldold", "")
+
+
+def test_cp_fails_if_its_copies_cannot_be_synced(run: Runner, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def fail(changes: UnsyncedChanges) -> None:
+        raise OSError(errno.EIO, "not synced")
+
+    write(f="text")
+    monkeypatch.setattr(UnsyncedChanges, "sync", fail)
+
+    assert run("cp", "--summary", "f", "m.vol:/") == (1, "", "volgraph: not synced\n")

@@ -89,15 +89,28 @@ def test_mkdir_mv_and_rm_manage_directories(run: Runner) -> None:
 def test_rm_of_volume_root_requires_everything_flag(run: Runner, workdir: Path) -> None:
     run("mkdir", "-p", "m.vol:/d/e", "m.vol:/f")
 
-    for root in ("/", "//", "/.", "/d/..", "/d/e/../.."):
+    for root in ("/", "//"):
         message = f"volgraph: m.vol:{root}: refusing to remove the volume root\nhint: pass --everything to confirm\n"
         for flags in (["-r"], ["-r", "-f"], ["-r", "-f", "--wait", "5"]):
             assert run("rm", *flags, f"m.vol:{root}") == (1, "", message)
     assert run("rm", "--everything", "m.vol:/")[0] == 1  # a directory still needs -r
     assert run("ls", "m.vol") == (0, "d\nf\n", "")
-    assert run("rm", "-r", "--everything", "m.vol:/d/..") == (0, "", "")
+    assert run("rm", "-r", "--everything", "m.vol:/") == (0, "", "")
     assert run("ls", "m.vol") == (0, "", "")
     assert run("mkdir", "m.vol:/d") == (0, "", "")
+
+
+@pytest.mark.parametrize("path", ["/.", "/d/.", "/d/..", "/d/e/../"])
+def test_rm_of_dot_or_dot_dot_removes_nothing(run: Runner, workdir: Path, path: str) -> None:
+    run("mkdir", "-p", "m.vol:/d/e", "m.vol:/d/f")
+
+    for flags in (["-r"], ["-r", "-f", "--everything"]):
+        assert run("rm", *flags, f"m.vol:{path}") == (
+            1,
+            "",
+            f"volgraph: m.vol:{path}: refusing to remove '.' or '..'\n",
+        )
+    assert run("ls", "m.vol:/d") == (0, "e\nf\n", "")
 
 
 @on_recommended

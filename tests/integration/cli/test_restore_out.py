@@ -67,6 +67,16 @@ def hint(output, word):
 
 
 @on_recommended
+def test_path_ending_in_dot_dot_is_restored_inside_destination(create, run):
+    create()
+    assert run("restore", "--out", "deep/out", "v.vol", "/docs/empty/..")[0] == 0
+    assert run("restore", "--to", "/deep/in", "v.vol", "/docs/empty/..")[0] == 0
+
+    assert files_in("deep") == {"out/docs/one": "one"}
+    assert files_in("a/deep") == {"in/docs/one": "one"}
+
+
+@on_recommended
 @pytest.mark.parametrize(
     "nodes",
     [

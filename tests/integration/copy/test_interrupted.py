@@ -84,6 +84,7 @@ async def test_copy_in_spares_existing_file_if_new_cannot_fit(
     kind = RECOMMENDED if len(disks) == 3 else PAIR
     async with volgraph.open(kind.of(replicas, self_heal_daemon=False)) as volume:
         await volume.write_bytes("/f", old)
+        await volume.link("/f", "/link")  # so that it is written in place
         if fits:
             await volume.copy_in(tmp_path / "new", "/f")
         else:
@@ -126,6 +127,7 @@ async def test_copy_out_spares_existing_file_if_new_cannot_fit(
 ) -> None:
     await small.write_bytes("/f", b"n" * MEBI)
     (tmp_path / "old").write_bytes(b"old")
+    (tmp_path / "link").hardlink_to(tmp_path / "old")  # so that it is written in place
     monkeypatch.setattr(os, "statvfs", lambda path: os.statvfs_result((4096, 4096, 100, 1, 1, 0, 0, 0, 0, 255)))
 
     assert (await error_of(lambda: small.copy_out("/f", tmp_path / "old"))).errno == errno.ENOSPC
@@ -139,6 +141,7 @@ def test_fsspec_spares_existing_file_if_new_cannot_fit(
     long, old = tmp_path / "long", tmp_path / "old"
     long.write_bytes(b"n" * (3 * MEBI // 2))
     old.write_bytes(b"old")
+    (tmp_path / "link").hardlink_to(old)
     with closing(VolumeFileSystem(spec=FULL, skip_instance_cache=True)) as fs:
         fs.pipe({"/long": long.read_bytes(), "/old": b"old"})
         fs.link("/old", "/link")  # so that it is written in place
@@ -161,6 +164,7 @@ def test_fsspec_reports_overwritten_file_as_incomplete(how: str, tmp_path: Path)
             raise OSError(errno.EIO, "broken off")
 
     (tmp_path / "f").write_bytes(b"n" * MEBI)
+    (tmp_path / "link").hardlink_to(tmp_path / "f")
     with closing(VolumeFileSystem(spec=FULL, skip_instance_cache=True)) as fs:
         fs.pipe("/f", b"n" * MEBI)
         fs.link("/f", "/link")  # so that it is written in place
@@ -221,9 +225,13 @@ async def test_failed_copy_keeps_target_replaced_by_another_process(scratch: Vol
 
 
 @pytest.mark.both_loops
-async def test_cancelled_overwrite_keeps_file_and_reports_eintr(scratch: Volume, tmp_path: Path) -> None:
+@pytest.mark.parametrize("in_place", [False, True])
+async def test_cancelled_overwrite_keeps_old_version_or_reports_eintr(
+    scratch: Volume, tmp_path: Path, in_place: bool
+) -> None:
     (tmp_path / "long").write_bytes(bytes(40 * MEBI))
     await scratch.write_bytes("/old", b"old")
+    await scratch.chmod("/old", 0o1644 if in_place else 0o644)
     errors: list[OSError] = []
     with anyio.CancelScope() as scope:
         await scratch.copy_in(
@@ -232,7 +240,8 @@ async def test_cancelled_overwrite_keeps_file_and_reports_eintr(scratch: Volume,
 
     assert scope.cancelled_caught
     assert await scratch.listdir("/") == ["old"]
-    assert [(error.errno, error.filename) for error in errors] == [(errno.EINTR, "/old")]
+    assert [(error.errno, error.filename) for error in errors] == [(errno.EINTR, "/old")] * in_place
+    assert (await scratch.read_bytes("/old") == b"old") is not in_place
 
 
 @on_both_kinds
@@ -260,9 +269,9 @@ async def test_cancel_during_open_removes_only_newly_created_file(
             await volume.copy_in(tmp_path / "photo", "/photo", on_error=errors.append)
         assert scope.cancelled_caught
         assert await volume.listdir("/") == ([] if existing == "nothing" else ["photo"])
-        assert [(error.errno, error.filename) for error in errors] == (
-            [] if existing == "nothing" else [(errno.EINTR, "/photo")]
-        )
+        assert errors == []
+        if existing == "a file":
+            assert await volume.read_bytes("/photo") == b"older photo"
 
 
 def test_cp_error_omits_warning_when_no_partial_file_remains(
@@ -285,10 +294,25 @@ def test_cp_error_omits_warning_when_no_partial_file_remains(
     assert "incomplete" not in capsys.readouterr().err
 
 
+def test_interrupted_cp_keeps_old_version_and_removes_staged_file(tmp_path: Path) -> None:
+    (tmp_path / "slow.vol").write_text(SLOW)
+    (tmp_path / "brick").mkdir()
+    (tmp_path / "brick/old").write_bytes(b"old")
+    (tmp_path / "long").write_bytes(bytes(64 * MEBI))
+    words = ["cp", "--set", f"dir={tmp_path}/brick", "long", "slow.vol:/old"]
+    has_begun = "any(each.stat().st_size for each in pathlib.Path('brick').glob('.volgraph-put-*'))"
+    done = interrupted_command(*words, when=has_begun, cwd=tmp_path)
+
+    assert (done.returncode, done.stderr) == (130, "")
+    assert (tmp_path / "brick/old").read_bytes() == b"old"
+    assert sorted(os.listdir(tmp_path / "brick")) == [".glusterfs", "old"]
+
+
 def test_interrupted_cp_keeps_and_reports_partly_overwritten_file(tmp_path: Path) -> None:
     (tmp_path / "slow.vol").write_text(SLOW)
     (tmp_path / "brick").mkdir()
     (tmp_path / "brick/old").write_bytes(b"old")
+    (tmp_path / "brick/old").chmod(0o1644)  # so that it is written in place
     (tmp_path / "five").write_bytes(bytes(64 * MEBI))
     words = ["cp", "--set", f"dir={tmp_path}/brick", "five", "slow.vol:/old"]
     done = interrupted_command(*words, when=f"os.path.getsize('brick/old') >= {MEBI}", cwd=tmp_path)
@@ -315,6 +339,7 @@ async def test_lost_open_reply_warns_that_file_may_be_empty(anyio_backend: str, 
     async with volgraph.open(LosesReply("lost", (brick,))) as volume:
         if fop == "open":
             await volume.write_bytes("/file", b"old")
+            await volume.link("/file", "/link")  # so that it is written in place
         error = await error_of(lambda: volume.copy_in(tmp_path / "long", "/file"))
         later = await error_of(lambda: volume.copy_in(tmp_path / "long", "/file" if fop == "open" else "/other"))
 
@@ -365,6 +390,9 @@ async def test_interrupted_recopy_leaves_identical_file_intact(
     old = new if same else new[:-1] + b"y"
     (tmp_path / "f").write_bytes(new if direction == "in" else old)
     await small.write_bytes("/f", old if direction == "in" else new)
+    await small.link("/f", "/link")  # so that both are written in place
+    (tmp_path / "link").hardlink_to(tmp_path / "f")
+    os.utime(tmp_path / "f", (1, 1))
 
     def copy(**how: object) -> object:
         return (

@@ -182,6 +182,7 @@ def test_overwrite_that_cannot_fit_leaves_old_file_unchanged() -> None:
     Path("large").write_bytes(bytes([1]) * 100_000)
     on_a, on_b = (f"/d/e/{first_file_on(disk).name}" for disk in "ab")
     with volgraph.open_sync("p.vol", seams=seams_with(FullDisk("a"))) as vol:
+        vol.chmod(on_a, 0o1644)  # so that it is written in place
         with pytest.raises(OSError, match="the existing file is unchanged"):
             vol.copy_in("large", on_a)
         vol.copy_in("large", on_b)

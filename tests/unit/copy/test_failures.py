@@ -161,9 +161,8 @@ async def test_failed_copy_keeps_destination_symlink_and_its_target(tmp_path: Pa
             await vol.copy_out("/broken", tmp_path / "link")
 
     assert caught.value.errno == errno.EIO
-    assert f"{tmp_path}/link is left incomplete" in caught.value.__notes__
     assert os.readlink(tmp_path / "link") == "behind"
-    assert (tmp_path / "behind").read_bytes() == bytes(2 * MEBI)
+    assert (tmp_path / "behind").read_bytes() == b"old"
 
 
 async def test_large_file_progress_counts_each_byte_once(scratch: Volume, tmp_path: Path) -> None:
