@@ -384,6 +384,20 @@ def duration(low: float | None = None, high: float | None = None) -> OptionType:
     return OptionType("time", read, lambda value: float(_in_range(value, low, high)), float | str)
 
 
+def retention(low: float) -> OptionType:
+    """Like `duration`, but spec text needs a unit. A number of days that is taken for seconds would erase data."""
+    plain = duration(low)
+
+    def read(value: str) -> float:
+        seconds: float = plain.read(value)
+        if seconds and not value[-1].isalpha():
+            hint = f"write {value}d for days, {value}h for hours or {value}s for seconds"
+            raise ValueError(f"'{value}' has no unit: {hint}")
+        return seconds
+
+    return attrs.evolve(plain, read=read)
+
+
 def _path_text(value: object) -> object:
     """Convert a path object to text. `Path("/srv/a")` keeps its slashes on Windows."""
     if not isinstance(value, os.PathLike):

@@ -111,6 +111,8 @@ async def restore(
     user: int | None = None,
 ) -> RestoredItems:
     """Implement `Volume.restore_trash`."""
+    for operand in (path,) if to is None else (path, to):
+        _refuse_parent(volume, operand)
     scan = await _scan(volume, path, user)
     if not scan.entries:
         missing, backup = OSError(errno.ENOENT, "Not in the trash", volume._caller.named(scan.top)), f"{scan.top}~"
@@ -126,6 +128,10 @@ async def restore(
 async def empty(volume: VolumeFiles, path: StrPath, older_than: float | None) -> list[TrashItem]:
     """Implement `Volume.empty_trash`."""
     caller, now = volume._caller, volume.graph.seams.clock.time_ns() / 1e9
+    _refuse_parent(volume, path)
+    text = host.fsdecode(path)
+    if not text or posixpath.basename(text.rstrip("/")) == ".":  # as for `rmtree`; a name may come from elsewhere
+        raise OSError(errno.EINVAL, "Refusing to empty the trash for '.' or an empty path", caller.named(path))
     scan = await _scan(volume, path, caller.call.uid)
     entries = [entry for entry in scan.entries if older_than is None or entry.item.time <= now - older_than]
     for entry in entries:
@@ -134,6 +140,12 @@ async def empty(volume: VolumeFiles, path: StrPath, older_than: float | None) ->
                 await caller.wind(caller.changing(Translator.unlink), caller.call, await scan.locate(entry))
     await scan.drop(entries)
     return [entry.item for entry in entries if not entry.is_lost]
+
+
+def _refuse_parent(volume: VolumeFiles, path: StrPath) -> None:
+    """Raise EINVAL for `..`. Removed directories cannot resolve it, and it would select the items of other paths."""
+    if ".." in host.fsdecode(path).split("/"):
+        raise OSError(errno.EINVAL, "A path for the trash must not contain '..'", volume._caller.named(path))
 
 
 def _normal(path: StrPath) -> str:

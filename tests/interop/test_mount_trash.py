@@ -1,5 +1,6 @@
 """features/trash below a real mount, with `volgraph trash` in another process."""
 
+import errno
 import os
 import sqlite3
 import subprocess
@@ -11,8 +12,19 @@ import volgraph
 from tests.support.cases import nightly, soak
 from tests.support.commands import command
 from tests.support.forked.process import forked_command
-from tests.support.gluster.mounts import MIRROR, RECOMMENDED, bricks, mounted, python, require_fuse, served, shell
+from tests.support.gluster.mounts import (
+    MIRROR,
+    RECOMMENDED,
+    bricks,
+    mounted,
+    python,
+    recommended_volume,
+    require_fuse,
+    served,
+    shell,
+)
 from tests.support.gluster.volfiles import volume
+from tests.support.storage.file_systems import file_system
 from tests.support.trash import ACCESS, DEFAULT, acl
 
 
@@ -133,3 +145,36 @@ def test_pool_filled_with_trash_accepts_new_files(tmp_path):
                 vol.unlink(name)
 
             assert len(vol.list_trash()) == 2
+
+
+@pytest.mark.parametrize("is_served", [False, pytest.param(True, marks=pytest.mark.nightly)], ids=["local", "served"])
+def test_full_volume_with_a_trash_can_be_emptied(tmp_path, is_served):
+    require_fuse()
+    with ExitStack() as stack:
+        for name in "abc":
+            stack.enter_context(file_system(str(tmp_path / name), "ext4"))
+            (tmp_path / name / "lost+found").rmdir()
+        replicas = stack.enter_context(served(tmp_path, "abc")) if is_served else bricks("abc").format(workdir=tmp_path)
+        spec = replicas + recommended_volume() + volume("trash", "features/trash", {}, "mirror")
+        vol = stack.enter_context(volgraph.open_sync(spec))
+        vol.mkdir("/d")
+        vol.write_bytes("/thesis", b"text")
+        vol.unlink("/thesis")
+        with pytest.raises(OSError, check=lambda error: error.errno == errno.ENOSPC):
+            vol.put("/d/huge", b"x" * (40 << 20))
+        assert [item.path for item in vol.list_trash()] == ["/thesis"]
+
+        for size in 4 << 20, 256 << 10, 16 << 10:
+            with pytest.raises(OSError, check=lambda error: error.errno == errno.ENOSPC):
+                fill(vol, size)
+        vol.rmtree("/d")
+        vol.empty_trash()
+
+        assert (vol.listdir("/"), vol.list_trash()) == ([], [])
+        vol.put("/new", b"x" * (12 << 20))
+
+
+def fill(vol, size):
+    for number in range(1000):
+        with vol.open(f"/d/{size}-{number}", "wb") as file:
+            file.write(b"x" * size)

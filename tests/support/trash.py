@@ -3,6 +3,8 @@
 import stat
 import struct
 
+from volgraph.testing.in_place import write_in_place
+
 ACCESS, DEFAULT = "system.posix_acl_access", "system.posix_acl_default"
 
 
@@ -51,6 +53,7 @@ LOSSES = {
     "unlink": lambda vol, path: vol.unlink(path),
     "rename": replace,
     "rewrite": lambda vol, path: vol.write_bytes(path, b"new"),
+    "rewrite in place": lambda vol, path: write_in_place(vol, path, b"new"),
     "truncate": lambda vol, path: vol.truncate(path, 1),
     "overwrite": overwrite,
 }

@@ -303,8 +303,7 @@ class Specs:
 
     def trash(self, child: str, has_items: bool = False) -> str:
         comment = "Keeps deleted files; see `volgraph trash --help`."
-        options = {**NO_EXPIRY, "max-size": "100%"} if has_items else {}
-        return self.main.add(comment, "trash", "features/trash", options, child)
+        return self.main.add(comment, "trash", "features/trash", NO_EXPIRY if has_items else {}, child)
 
     def _top_mirror(self, children: Sequence[str], name: str = "mirror", comment: str = MIRROR_COMMENT) -> str:
         return self.main.add(comment, name, "cluster/afr", self.top_options(len(children)), *children)

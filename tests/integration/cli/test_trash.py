@@ -133,14 +133,23 @@ def test_hint_names_the_backup_file_of_an_editor(notes):
     assert paths(*shlex.split(hint)) == ["/n.txt~"]
 
 
-@pytest.mark.parametrize(("keep", "seconds", "warns"), [("14", 14, True), ("14s", 14, False), ("1d", 86400, False)])
-def test_check_and_open_warn_of_keep_without_a_unit(notes, tmp_path, caplog, keep, seconds, warns):
+def test_check_and_open_refuse_keep_without_a_unit(notes, tmp_path):
     spec = tmp_path / "notes.vol"
-    spec.write_text(spec.read_text().replace("keep 14d", f"keep {keep}"))
+    spec.write_text(spec.read_text().replace("keep 14d", "keep 14"))
 
     checked = command("check", "notes.vol")
-    with volgraph.open_sync("notes.vol") as volume:
-        assert volume.graph.top.keep == seconds
+    with pytest.raises(volgraph.SpecError), volgraph.open_sync("notes.vol"):
+        pass
 
-    assert checked.returncode == 0
-    assert ["seconds" in output for output in (checked.stderr, caplog.text)] == [warns] * 2
+    assert checked.returncode != 0
+    assert "14d" in checked.stderr
+
+
+@pytest.mark.parametrize("operands", [("notes.vol", "/p/.."), ("notes.vol:/p/..",), ("notes.vol", ".")])
+def test_empty_refuses_dots(notes, operands):
+    with volgraph.open_sync("notes.vol") as vol:
+        vol.write_text("/thesis", "text")
+        vol.unlink("/thesis")
+
+    assert trash("empty", *operands).returncode == 1
+    assert "/thesis" in paths("list", "notes.vol")

@@ -2,6 +2,7 @@
 
 trash       the fops: what is kept, and how
 layout      the stored format, which `volgraph.trash` reads
+clock       the age of batches, if a clock may be wrong
 expiry      removing items by age and for space
 """
 

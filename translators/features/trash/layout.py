@@ -26,9 +26,9 @@ from random import Random
 import attrs
 
 from volgraph.graph import NULL_GFID, Call, Gfid, Iatt, Loc, Translator, host
+from volgraph.vfs.xattr_names import TRASH_KEY
 
-DIRECTORY_KEY = "volgraph.trash"
-"""A virtual xattr of the root: the name of the trash directory. Only an active trash answers it."""
+DIRECTORY_KEY = TRASH_KEY
 REMOVED_DIRECTORY_KEY = "user.volgraph.removed"
 """On a directory in a batch that stands for a removed one: its mode in octal, uid and gid, separated by spaces."""
 RECORD_KEY = "user.volgraph.record"
@@ -46,6 +46,11 @@ RECORD_BYTES_MAX = 3000  # ext4 has one block for all xattrs of an object
 UNKNOWN_PATHS = "/.unknown"
 """The directory in a batch for files whose path is unknown, and for `COPY` records. Both are named after gfids."""
 BATCH_SECONDS = 60.0
+READINGS_DIRECTORY = b".clock-1"
+"""Beside the users' directories. It holds an empty directory `at-SECONDS-RANDOM` for each reading of a clock.
+
+The number is the version of this format. In a trash without readings, ages count from the first one.
+"""
 
 ACL_KEYS = ("system.posix_acl_access", "system.posix_acl_default")
 KEPT_XATTRS = ("user.", *ACL_KEYS)

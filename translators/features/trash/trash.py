@@ -32,6 +32,7 @@ from volgraph.graph import (
     Placement,
     ReadyReply,
     Removed,
+    Renamed,
     Share,
     State,
     Xattrs,
@@ -44,12 +45,15 @@ from volgraph.graph import (
 from volgraph.graph.admin import members_of
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.helpers import copy_attributes
-from volgraph.graph.logs import best_effort, get_logger
-from volgraph.graph.options import Converted, OptionType, boolean, duration, share, size, text, unless, words
+from volgraph.graph.logs import best_effort, get_logger, ignoring
+from volgraph.graph.options import Converted, boolean, duration, retention, share, size, text, unless, words
 from volgraph.graph.sparse import SparseReader, write_sparse
+from volgraph.graph.xdata import ANNOUNCED_SIZE_KEY, CONTENTS_KEY
 from volgraph.translators.base import Change, ChangeHook, Files
+from volgraph.vfs.staging import is_staged
 
-from .expiry import EXPIRY_SECONDS, RESERVE_BYTES, Expiry, spare_bytes
+from .clock import reading_interval, record_reading
+from .expiry import EXPIRY_SECONDS, RESERVE_BYTES, Expiry, VersionIndex, spare_bytes
 from .layout import (
     ACL_KEYS,
     BATCH_SECONDS,
@@ -70,6 +74,8 @@ from .layout import (
 log = get_logger("trash")
 
 type Process = tuple[str, int]
+type FileKey = Gfid | tuple[Gfid, bytes]
+"""A file that changes in place, or the directory entry of one that is rewritten through staged files."""
 type FopTable = Mapping[str, Callable[..., Awaitable[Any]]]
 
 ENTRY_BYTES = 256 << 10
@@ -124,6 +130,16 @@ class _Interval:
     """In monotonic time."""
     latest: _Copy | None = None
     """The latest copy, unless that is the first."""
+
+
+@attrs.define
+class _Writer:
+    """The slot of an fd whose writes need no more copies: it has created the file, or overwritten it before."""
+
+    announced: int = 0
+    """The size that the new file is to reach, if that is known."""
+    may_expire: bool | None = None
+    """Whether that size can be reached, so that items may expire for it. None until that matters."""
 
 
 def _remember[K, R](table: dict[K, R], key: K, value: R, limit: int = SCRATCH_MAX) -> R:
@@ -203,24 +219,29 @@ def _allocation(fop: str, args: Sequence[Any]) -> tuple[Fd | None, int]:
     return None, ENTRY_BYTES
 
 
+def _announced_size(call: Call) -> int:
+    """Return the size that the file of a `create` or `mknod` is to have, or 0 if that is unknown."""
+    contents, size = call.asked(CONTENTS_KEY), call.asked(ANNOUNCED_SIZE_KEY)
+    if isinstance(contents, bytes):
+        return len(contents)
+    return max(size, 0) if isinstance(size, int) else 0
+
+
+def _file_key(change: Change, old: Iatt) -> FileKey:
+    if change.from_put and isinstance(change.target, Loc):
+        return change.target.parent, change.target.name
+    return old.gfid
+
+
+def _is_of_staged_file(change: Change) -> bool:
+    """Return whether a change destroys a staged file, which nobody has seen under its final name."""
+    if isinstance(change.target, Loc) and change.target.name:
+        return is_staged(change.target.name)
+    return change.from_put
+
+
 class _CannotKeep(Exception):
     """An object cannot be kept, and its change must go ahead all the same. The argument is the reason."""
-
-
-class _BareSeconds(float):
-    """A duration whose text has no unit. Its author may have meant days."""
-
-
-def _read_retention(value: str) -> float:
-    seconds: float = duration(low=1).read(value)
-    return seconds if value[-1].isalpha() else _BareSeconds(seconds)
-
-
-def _check_retention(value: float) -> float:
-    return value if isinstance(value, _BareSeconds) else float(duration(low=1).check(value))
-
-
-_RETENTION = OptionType("time", _read_retention, _check_retention)
 
 
 _UNLESS_ON = unless("trash is on", lambda trash: trash.active)
@@ -242,7 +263,7 @@ class Trash(ChangeHook, Placed):
     `/.trashcan/UID/TIME/its/path`, and a file that is about to be overwritten is copied there. The directory is left
     out of listings of the root but can be entered, and removals in it are final. Users see only their own items.
 
-    The oldest items are removed after `keep`, above `max-size`, and when less than 5 % of the volume is free. On a full
+    Items expire after `keep`. They go sooner if less than 5 % of the volume is free, replaced versions first. On a full
     disk a file is removed without being kept, with a warning.
     """
 
@@ -251,10 +272,10 @@ class Trash(ChangeHook, Placed):
         text, default=".trashcan", help="the name of the trash directory in the root", no_effect=_UNLESS_ON_OR_STOCK
     )
     keep: Converted[float] = option(
-        _RETENTION, default=30 * 86400.0, help="how long items are kept", no_effect=_UNLESS_ON
+        retention(low=1), default=30 * 86400.0, help="how long items are kept, with a unit", no_effect=_UNLESS_ON
     )
-    max_size: Converted[Share] = option(
-        share, default=Share(percent=10), help="the space that all items may take", no_effect=_UNLESS_ON
+    max_size: Converted[Share | None] = option(
+        share, default=None, help="the space that all items may take; no limit by default", no_effect=_UNLESS_ON
     )
     trash_max_filesize: Converted[int | None] = option(
         size(), default=None, help="larger files are never kept", no_effect=_UNLESS_ON_OR_STOCK
@@ -265,7 +286,7 @@ class Trash(ChangeHook, Placed):
     copy_interval: Converted[float] = option(
         duration(low=0),
         default=600.0,
-        help="the least time between copies of one file, except before a truncation to zero",
+        help="the least time between copies of one file, except before it is rewritten whole",
         no_effect=_UNLESS_ON,
     )
     exclude: Converted[tuple[str, ...]] = option(
@@ -292,7 +313,7 @@ class Trash(ChangeHook, Placed):
     }
 
     _batches: dict[int, _Batch] = attrs.field(init=False, factory=dict, repr=False)
-    _copied: dict[Gfid, _Interval] = attrs.field(init=False, factory=dict, repr=False)
+    _copied: dict[FileKey, _Interval] = attrs.field(init=False, factory=dict, repr=False)
     """The running intervals, oldest first."""
     _scratch: _ScratchFiles = attrs.field(init=False, factory=_ScratchFiles, repr=False)
     _unrecorded: dict[str, tuple[Call, Record]] = attrs.field(init=False, factory=dict, repr=False)
@@ -304,6 +325,9 @@ class Trash(ChangeHook, Placed):
     """How much may still be written before the free space is checked."""
     _expiries: int = attrs.field(init=False, default=0, repr=False)
     """How often items have expired for a full disk. A fop is retried after ENOSPC as long as this grows."""
+    _versions: VersionIndex = attrs.field(init=False, factory=VersionIndex, repr=False)
+    _clock_read_at: float = attrs.field(init=False, default=float("-inf"), repr=False)
+    """The wall time at which a new batch last recorded a reading."""
     _as_root: Files = attrs.field(init=False, repr=False)
 
     @property
@@ -317,7 +341,7 @@ class Trash(ChangeHook, Placed):
 
     @property
     def _expiry(self) -> Expiry:
-        return Expiry(self, self._name)
+        return Expiry(self, self._name, self._versions)
 
     def problems(self) -> Sequence[tuple[str | None, str, str]]:
         found: list[tuple[str | None, str, str]] = []
@@ -326,22 +350,14 @@ class Trash(ChangeHook, Placed):
             found.append(
                 ("trash-dir", f"'{self.trash_dir}' cannot be the trash directory", "write one name: .trashcan")
             )
-        if not isinstance(self.max_size, Share):
+        if not isinstance(self.max_size, Share | None):
             found.append(("max-size", f"{self.max_size!r} is not a share", "write it as text: '10%' or '50GB'"))
         return found
 
     def placement(self) -> Placement:
         return Placement(assumes={Assumption.WHOLE_VOLUME, Assumption.WHOLE_FILES}) if self.active else Placement()
 
-    def warnings(self) -> Sequence[str]:
-        if not (self.active and isinstance(self.keep, _BareSeconds)):
-            return ()
-        number = f"{self.keep:.15g}"
-        return [f"keep {number} means {number} seconds: write {number}d for days, or {number}s for seconds"]
-
     async def start(self) -> None:
-        for warning in self.warnings():
-            log.warning("%s: %s", self.name, warning)
         if self.active:
             self._as_root = Files(self.child, ROOT)
             if not self.graph.options.dry_run:
@@ -382,12 +398,11 @@ class Trash(ChangeHook, Placed):
         return Entries(shown, page.end, page.xdata)
 
     # --- what is kept -------------------------------------------------------------------------------------------------
-    # An fd has a slot once its writes need no more copies: it has created the file, or overwritten it before.
 
     async def create(self, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd) -> Made:
         made = await super().create(call, loc, flags, mode, umask, fd)
         if not made.iatt.size:
-            fd.slots[self] = True
+            fd.slots[self] = _Writer(_announced_size(call))
             self._scratch.created(call, loc, made)
         return made
 
@@ -403,6 +418,16 @@ class Trash(ChangeHook, Placed):
             self._scratch.linked(call, made.iatt.gfid)
         return made
 
+    def rename(self, call: Call, old: Loc, new: Loc) -> Awaitable[Renamed]:
+        if not is_staged(old.name):  # the next file under either name is not a version of the last one
+            self._copied.pop((old.parent, old.name), None)
+            self._copied.pop((new.parent, new.name), None)
+        return super().rename(call, old, new)
+
+    def unlink(self, call: Call, loc: Loc, xflags: int = 0) -> Awaitable[Removed]:
+        self._copied.pop((loc.parent, loc.name), None)
+        return super().unlink(call, loc, xflags)
+
     def watches(self, fop: str, target: Loc | Fd) -> bool:
         if fop in ("unlink", "rmdir", "rename", *TRUNCATING_FOPS):
             return True
@@ -415,11 +440,11 @@ class Trash(ChangeHook, Placed):
     def _is_copy_due(self, target: Loc | Fd, gfid: Gfid) -> bool:
         return not self._has_written(target) and self._interval_of(gfid) is None
 
-    def _interval_of(self, gfid: Gfid) -> _Interval | None:
+    def _interval_of(self, file: FileKey) -> _Interval | None:
         horizon = self.seams.clock.monotonic() - self.copy_interval
         while self._copied and self._copied[oldest := next(iter(self._copied))].start <= horizon:
             del self._copied[oldest]
-        return self._copied.get(gfid)
+        return self._copied.get(file)
 
     def _is_excluded(self, path: str) -> bool:
         return self._is_in_trash(path) or _matches(path, (*self.exclude, *self.trash_eliminate_path))
@@ -432,7 +457,9 @@ class Trash(ChangeHook, Placed):
             return False
         if self._is_in_trash(change.source):  # a restore must not lose what it replaces
             return not old.is_dir and not self._is_in_trash(path)
-        if self._is_excluded(path) or (change.from_put and change.fop != "rename"):
+        if self._is_excluded(path) or _is_of_staged_file(change):
+            return False
+        if change.from_put and old.is_file and not old.size:  # as in a truncation, no contents are lost
             return False
         target, is_temporary = change.target, _matches(path, self.temporary)
         if change.fop == "unlink":
@@ -477,11 +504,13 @@ class Trash(ChangeHook, Placed):
             except _CannotKeep as reason:
                 reply = await self._without_keeping(change, apply, str(reason))
         if isinstance(change.target, Fd) and (change.overwrites or not old.size):
-            change.target.slots[self] = True
+            change.target.slots.setdefault(self, _Writer())
         return reply
 
     async def _without_keeping[R](self, change: Change, apply: Callable[[], Awaitable[R]], reason: str) -> R:
         reply = await apply()
+        if _is_of_staged_file(change):
+            return reply
         if not self._is_in_trash(change.path):
             log.warning("%s: %r was not kept in the trash: %s", self.name, change.path or change.target, reason)
         if change.fop == "unlink" and change.path and not change.call.internal and not self._is_excluded(change.path):
@@ -542,20 +571,27 @@ class Trash(ChangeHook, Placed):
             kept = await self._replace_by_copy(batch.home, old, item)
         if change.fop == "unlink" and isinstance(target, Loc):
             self._scratch.kept(call, target, old.gfid)
-        if kept != old.gfid:
+        is_first = True
+        if change.from_put:
+            copy = _Copy(batch, path, Loc(kept, item.parent, item.name))
+            is_first = await self._supersede(_file_key(change, old), copy)
+        if kept != old.gfid and is_first:  # the record of a superseded version would outlast it
             record = attrs.evolve(self._new_record(RecordKind.COPY, old), gfid=kept)
             await self._add_record(call, f"{UNKNOWN_PATHS}/{old.gfid.text}", record)
         return reply
 
-    async def _supersede(self, file: Gfid, copy: _Copy) -> None:
-        """Note a new copy of a file, and remove the previous one unless that was the first of its interval."""
+    async def _supersede(self, file: FileKey, copy: _Copy) -> bool:
+        """Note a new copy of a file, and return whether it starts an interval. Only its first and latest copy stay."""
         interval = self._interval_of(file)
         if interval is None:
             self._copied[file] = _Interval(self.seams.clock.monotonic())
-            return
+            return True
         previous, interval.latest = interval.latest, copy
-        if previous is None:
-            return
+        if previous is not None:
+            await self._remove_superseded(previous)
+        return False
+
+    async def _remove_superseded(self, previous: _Copy) -> None:
         batch = previous.batch
         with best_effort(log):  # it has been restored or has expired, or its directory holds other items
             if (await self._as_root.iatt(batch.path + previous.path)).gfid != previous.loc.gfid:
@@ -765,7 +801,10 @@ class Trash(ChangeHook, Placed):
 
         async def attempt() -> tuple[_Batch, Loc, R]:
             batch, place = await self._reserve(call, path, kind, overwritten)
-            return batch, place, await put(batch.home, place)
+            result = await put(batch.home, place)
+            if overwritten:
+                self._versions.invalidate(batch.directories[""])
+            return batch, place, result
 
         try:
             return await attempt()
@@ -821,15 +860,24 @@ class Trash(ChangeHook, Placed):
         batch.overwritten[directory] = overwritten
 
     async def _begin_batch(self, call: Call) -> _Batch:
-        if not self._batches:  # a short-lived process never reaches the periodic expiry
-            self.tasks.start(self._expire(by_size=False))
         root = (await self.child.lookup(ROOT, ROOT_LOC)).iatt
         top = await self._own_directory(ROOT_GFID, self._name, 0o755, root.uid, root.gid)
+        await self._record_clock(top)
+        if not self._batches:  # a short-lived process never reaches the periodic expiry
+            self.tasks.start(self._expire(by_size=False))
         home = await self._own_directory(top, b"%d" % call.uid, 0o700, call.uid, call.gid)
         name, ends = self._new_name(), self.seams.clock.monotonic() + BATCH_SECONDS
         path = f"/{host.fsdecode(self._name)}/{call.uid}/{name}"
         batch = self._batches[call.uid] = _Batch(path, home, ends, {"": await self._mkdir(call, home, name)})
         return batch
+
+    async def _record_clock(self, top: Gfid) -> None:
+        """Record the clock that is about to name a batch. If it is behind, that batch would otherwise look old."""
+        now, interval = self.seams.clock.time_ns() / 1e9, reading_interval(self.keep)
+        if not self._clock_read_at <= now < self._clock_read_at + interval:
+            with best_effort(log):  # the change must go ahead, and the bricks' times still protect the batch
+                await record_reading(self, top, interval)
+                self._clock_read_at = now
 
     def _new_name(self) -> str:
         """Return a name that sorts after all earlier ones of this node, and differs from those of other clients."""
@@ -877,9 +925,10 @@ class Trash(ChangeHook, Placed):
         """
         fd, needed = _allocation(name, args)
         certain = needed if name == "writev" else ENTRY_BYTES  # a range may be allocated already
+        announced = _announced_size(args[0]) if name in ("create", "mknod") else 0
         self._unchecked_bytes -= max(needed, 0)
-        if self._unchecked_bytes < 0 and name not in ("mkdir", "link"):
-            await self._check_space(certain)
+        if self._unchecked_bytes < announced and name not in ("mkdir", "link"):
+            await self._check_space(fd, certain, announced)
         while True:
             expiries = self._expiries
             try:
@@ -887,23 +936,39 @@ class Trash(ChangeHook, Placed):
             except OSError as error:
                 if error.errno != errno.ENOSPC or is_outcome_unknown(error):
                     raise
+                if announced:  # another client may have filled the volume since the last check
+                    await self._check_space(fd, certain, announced)
                 await self._make_space(fd, needed, expiries)
                 if self._expiries == expiries:
                     raise
 
-    async def _check_space(self, needed: int) -> None:
+    async def _check_space(self, fd: Fd | None, needed: int, announced: int) -> None:
+        """Expire items if the volume is nearly full. Refuse a new file that would push them all out, and yet fail."""
+        is_futile = False
         with best_effort(log):
             space = await self.child.statfs(ROOT, ROOT_LOC)
             self._unchecked_bytes = min(spare_bytes(space) - needed, RESERVE_BYTES) if space.blocks else RESERVE_BYTES
-            if self._unchecked_bytes < 0:
+            is_futile = announced > space.room and await self._expiry.is_futile(announced)
+            if self._unchecked_bytes < 0 and not is_futile and await self._may_expire_for(fd):
                 async with self.locked("expiry"):
                     self._expiries += await self._expiry.for_space(needed)
+        if is_futile:
+            raise OSError(errno.ENOSPC, f"{announced} bytes would not fit, even if the trash were empty")
+
+    async def _may_expire_for(self, fd: Fd | None) -> bool:
+        """Return False if a file cannot reach its announced size. In a pool, that shows only once it has a disk."""
+        writer: _Writer | None = None if fd is None else fd.slots.get(self)
+        if fd is None or writer is None or not writer.announced:
+            return True
+        if writer.may_expire is None:
+            writer.may_expire = not await self._expiry.is_futile(writer.announced, fd.gfid)
+        return writer.may_expire
 
     async def _make_space(self, fd: Fd | None, needed: int, expiries: int | None = None) -> None:
         """Expire items after ENOSPC, unless another task has done so since `_expiries` had the given value."""
         with best_effort(log):
             async with self.locked("expiry"):
-                if expiries not in (None, self._expiries):
+                if expiries not in (None, self._expiries) or not await self._may_expire_for(fd):
                     return
                 if await self._expiry.for_space(needed, ROOT_GFID if fd is None else fd.gfid, failed=fd is not None):
                     self._expiries += 1
@@ -916,17 +981,19 @@ class Trash(ChangeHook, Placed):
         await self.seams.clock.sleep(BATCH_SECONDS)
         while True:
             await self._expire(by_size=True)
-            await self.seams.clock.sleep(max(BATCH_SECONDS, min(self.keep, EXPIRY_SECONDS)))
+            await self.seams.clock.sleep(max(BATCH_SECONDS, min(reading_interval(self.keep), EXPIRY_SECONDS)))
 
     async def _expire(self, by_size: bool) -> None:
-        """Remove the batches that are older than `keep`. With `by_size`, then the oldest that take too much space."""
+        """Remove the batches that are older than `keep`. With `by_size`, then the items that take too much space."""
         try:
             async with self.locked("expiry"):
-                await self._expiry.by_age(self.keep)
+                with ignoring(log, *FULL):  # there is no space for a first reading, so the next step is needed
+                    await self._expiry.by_age(self.keep)
             expiries = self._expiries
             if by_size and (excess := await self._expiry.excess(self.max_size)) > 0:
                 async with self.locked("expiry"):
                     if self._expiries == expiries:  # otherwise the measurement is outdated
                         await self._expiry.by_size(excess)
         except OSError as error:
-            log.log(logging.DEBUG if error.errno == errno.ENOTCONN else logging.WARNING, "%s: %s", self.name, error)
+            is_expected = error.errno in (errno.ENOTCONN, errno.EROFS)
+            log.log(logging.DEBUG if is_expected else logging.WARNING, "%s: %s", self.name, error)

@@ -15,6 +15,7 @@ from tests.support.trash import LOSSES, replace, trashed_files
 from volgraph import Graph, Seams, SpecError, Translator, link, parse, testing
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc, fail, host
 from volgraph.graph.xdata import CHECK_ONLY_KEY, PRE_IMAGE_KEY
+from volgraph.testing.in_place import write_in_place
 from volgraph.testing.runtime.network import SimNetwork
 from volgraph.translators import Afr, Client, Distribute, Memory, Server, Shard, Trash, Unify
 from volgraph.translators.base import Files
@@ -96,12 +97,12 @@ async def test_appends_extra_links_and_excluded_files_are_not_trashed():
 async def test_size_and_interval_limits_apply_to_overwrites_only():
     async with opened(max_copy_size=4) as vol:
         for contents in (b"1", b"2", b"3"):
-            await vol.write_bytes("/f", contents)
+            await write_in_place(vol, "/f", contents)
         await anyio.sleep(601)
         for contents in (b"large", b"large too"):
-            await vol.write_bytes("/f", contents)
+            await write_in_place(vol, "/f", contents)
         await anyio.sleep(601)
-        await vol.write_bytes("/f", b"large again")
+        await write_in_place(vol, "/f", b"large again")
         await vol.unlink("/f")
 
         assert [contents for _, contents in await trashed_files(vol)] == [b"1", b"2", b"3", b"large again"]
@@ -214,7 +215,7 @@ async def test_change_is_refused_if_trash_fails(loss):
 async def test_file_that_cannot_be_read_can_be_overwritten(caplog):
     async with opened(failing_brick({"readv": errno.EBADMSG})) as vol:
         await vol.write_bytes("/f", b"damaged")
-        await vol.write_bytes("/f", b"new")
+        await write_in_place(vol, "/f", b"new")
 
         assert [name async for _, _, names in vol.walk("/.trashcan") for name in names] == []
         assert "/f" in caplog.text
@@ -363,21 +364,10 @@ async def test_dry_run_expires_nothing():
     async with graph:
         vol = volgraph.Volume(graph)
         await vol.makedirs("/.trashcan/0/2001-01-01T00.00.00.000000Z-00000000")
-        await anyio.sleep(2 * HOUR)
+        await anyio.sleep(4 * HOUR)
 
+        assert await vol.listdir("/.trashcan") == ["0"]
         assert len(await vol.listdir("/.trashcan/0")) == 1
-
-
-async def test_adding_item_triggers_expiry_of_old_items():
-    async with opened() as vol:
-        old = f"/.trashcan/{host.geteuid()}/2001-01-01T00.00.00.000000Z-00000000"
-        await vol.makedirs(old)
-        await vol.mknod("/f")
-        await vol.unlink("/f")
-        await anyio.sleep(1)
-
-        assert not await vol.exists(old)
-        assert await trashed_files(vol) == [("/f", b"")]
 
 
 async def test_size_limit_expires_oldest_items_after_one_hour():
@@ -510,7 +500,9 @@ async def test_trash_defaults_to_off_in_brick_volfile(options, is_on):
                 await vol.list_trash()
 
 
-@pytest.mark.parametrize("option", ["trash-dir a/b", "trash-dir ..", "keep soon", "max-size 200%", "trash maybe"])
+@pytest.mark.parametrize(
+    "option", ["trash-dir a/b", "trash-dir ..", "keep soon", "keep 30", "max-size 200%", "trash maybe"]
+)
 def test_invalid_option_error_has_line_number(option):
     with pytest.raises(SpecError) as caught:
         linked(option)
@@ -567,7 +559,7 @@ async def test_client_restores_from_trash_behind_server():
 
 
 @pytest.mark.parametrize("keep", ["synced", "prefix", "subset", "torn", "sizes"])
-@pytest.mark.parametrize("loss", ["rewrite", "truncate", "overwrite"])
+@pytest.mark.parametrize("loss", ["rewrite", "rewrite in place", "truncate", "overwrite"])
 async def test_power_loss_after_overwrite_keeps_old_version(loss, keep):
     for seed in range(4):
         brick = Memory("brick", store=MemoryStore(journal=True))

@@ -11,6 +11,7 @@ import volgraph
 from tests.support.trash import ACCESS, DEFAULT, LOSSES, acl, snapshot, trashed_files
 from volgraph import testing
 from volgraph.graph import Call, Fd
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Memory, Trash, Unify
 from volgraph.translators.base import Files
 from volgraph.translators.features.trash import RECORD_KEY, REMOVED_DIRECTORY_KEY
@@ -416,7 +417,7 @@ async def test_superseded_copy_is_not_removed_after_it_left_trash():
 async def test_file_above_max_copy_size_is_logged(caplog):
     async with opened(max_copy_size=4) as vol:
         await vol.write_bytes("/film", b"large")
-        await vol.write_bytes("/film", b"")
+        await write_in_place(vol, "/film", b"")
 
         assert await trashed_files(vol) == []
         assert "/film" in caplog.text
@@ -432,6 +433,51 @@ async def test_copy_of_a_huge_sparse_file_skips_its_holes():
         assert (await vol.stat("/image")).st_blocks * 512 < MIB
         async with vol.open("/image") as file:
             assert await file.pread(10, 1 << 40) == b"data"
+
+
+# --- operands ---------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("path", ["/p/..", "/p/../", "/p/../q", "/p/.", ".", "", b"/p/.."])
+async def test_empty_refuses_dots_before_it_removes_anything(path):
+    async with opened() as vol:
+        for name in "/p/f", "/q":
+            await vol.write_bytes(name, b"x")
+            await vol.unlink(name)
+        with pytest.raises(OSError) as caught:
+            await vol.empty_trash(path)
+
+        assert (caught.value.errno, len(await vol.list_trash())) == (errno.EINVAL, 2)
+
+
+@pytest.mark.parametrize(("path", "to"), [("/p/..", None), ("/p/..", "/out"), ("/q", "/p/..")])
+async def test_restore_refuses_the_parent_directory(path, to):
+    async with opened() as vol:
+        for contents in b"old", b"new":
+            await vol.write_bytes("/q", contents)
+        with pytest.raises(OSError) as caught:
+            await vol.restore_trash(path, as_of=0, to=to)
+
+        assert caught.value.errno == errno.EINVAL
+        assert (sorted(await vol.listdir("/")), await vol.read_bytes("/q")) == (["p", "q"], b"new")
+
+
+async def test_restore_and_empty_enter_no_symlink_that_was_at_the_path_of_a_directory():
+    async with opened() as vol:
+        await vol.mkdir("/live")
+        await vol.write_bytes("/live/f", b"live")
+        await vol.symlink("/live", "/p/x")
+        await vol.unlink("/p/x")
+        await vol.mkdir("/p/x")
+        await vol.write_bytes("/p/x/f", b"removed")
+        await vol.rmtree("/p/x")
+        errors = []
+
+        await vol.restore_trash("/p", as_of=0, on_error=errors.append)
+        assert (await vol.readlink("/p/x"), [each.errno for each in errors]) == ("/live", [errno.ENOTDIR])
+        await vol.unlink("/p/x")
+        await vol.empty_trash("/p/x")
+        assert (await vol.list_trash(), await vol.read_bytes("/live/f")) == ([], b"live")
 
 
 # --- early expiry -----------------------------------------------------------------------------------------------------
