@@ -349,6 +349,8 @@ def two_names(body: bytes, start: int = 0) -> tuple[bytes, bytes]:
     return first, name_of(body, start + len(first) + 1)
 
 
+TARGET_BYTES_MAX = 4096
+"""The longest target of a symlink that the kernel accepts."""
 FLAGS_OF_FILES = host.O_ACCMODE | host.O_SYNC | host.O_DSYNC
 """The open(2) flags that are passed down to the volume.
 

@@ -241,6 +241,7 @@ class Device:
         if self._tasks:
             await asyncio.wait(self._tasks)
         self._interrupts.stop()
+        self.session.retries.stop()
         await self.session.deferred.stop()
 
     # --- leader and followers ----------------------------------------------------------------------------------------
@@ -356,6 +357,8 @@ class Device:
             if isinstance(error, ReplicasDiffer):
                 self._log_conflict(error, kind, number, body)
             answer = _kernel_errno(error)
+            if answer == errno.ESTALE:
+                session.retries.expect(who[2])
         except asyncio.CancelledError:
             answer = errno.EINTR
         except Exception as error:
@@ -476,4 +479,6 @@ def _kernel_errno(error: OSError) -> int:
     The kernel takes ENOSYS to mean "never send this request again", and rejects a reply whose errno is out of range.
     """
     code = errno_of(error)
+    if code == errno.ESTALE and is_outcome_unknown(error):  # the kernel would repeat the change
+        return errno.EIO
     return errno.EOPNOTSUPP if code == errno.ENOSYS else code if 0 < code < 512 else errno.EIO

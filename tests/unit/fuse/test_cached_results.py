@@ -18,6 +18,7 @@ from volgraph.fuse.mount import Invalidator
 from volgraph.fuse.session import Session
 from volgraph.graph import Call, Features, Gfid, Graph, LockType, ObjectsChanged, Translator, fail
 from volgraph.graph.features import resolve, unresolved
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Memory
 
 pytestmark = pytest.mark.anyio
@@ -185,7 +186,7 @@ async def start_scan(mount):
 @pytest.mark.parametrize(("cache", "messages"), [(CACHE, ["lookup", "resolve"]), (0, ["lookup"] * 5)])
 async def test_scan_revalidates_siblings_in_one_message_unless_caching_is_off(cache, messages):
     async with mounted(cache=cache) as mount:
-        await mount.other.write_bytes("/d", b"long")
+        await write_in_place(mount.other, "/d", b"long")
         await mount.expire()
         mount.messages()
         assert [await mount.size(name) for name in "abcde"] == [1, 1, 1, 4, 1]
@@ -215,7 +216,7 @@ async def newer_attributes(mount):
 async def test_prefetched_entry_is_discarded(event):
     async with mounted() as mount:
         await start_scan(mount)
-        await mount.other.write_bytes("/c", b"long")
+        await write_in_place(mount.other, "/c", b"long")
         await event(mount)
         assert await mount.size("c") == 4
 
@@ -224,7 +225,7 @@ async def test_batch_overtaken_by_invalidation_is_discarded():
     async with mounted() as mount:
         await mount.expire()
         await mount.entry("a")
-        mount.is_notified, mount.link.meanwhile = True, lambda: mount.other.write_bytes("/c", b"long")
+        mount.is_notified, mount.link.meanwhile = True, lambda: write_in_place(mount.other, "/c", b"long")
         assert [await mount.size(name) for name in "bc"] == [1, 4]
 
 
