@@ -13,7 +13,8 @@ import volgraph
 from tests.support.rules import blame_plan
 from volgraph import Volume
 from volgraph.graph import FOPS, ROOT_GFID, Call, Fd, FopKind, Loc, ReplyFuture, is_outcome_unknown
-from volgraph.graph.xdata import fresh_gfid_xdata
+from volgraph.graph.xdata import FRESH_GFID_KEY
+from volgraph.sharing.client import OwnerClient
 from volgraph.sharing.repeats import RULES, Repeat, rule_for
 from volgraph.testing import afr, brick, run
 from volgraph.testing.simulation.cluster import OneMachine
@@ -236,9 +237,22 @@ def test_put_succeeds_wherever_it_is_interrupted(fop, is_applied):
     assert (scene.files, scene.error) == (NEW, None)
 
 
+def test_removal_is_not_repeated_while_its_owner_lives(monkeypatch):
+    """Only the connection has ended, so the first attempt may still be running."""
+    monkeypatch.setattr(OwnerClient, "owner_id", b"the same")
+    scene = Scene("unlink", False).play(lambda vol: vol.unlink("/x"))
+    assert (scene.files, scene.is_unknown) == (BEFORE, True)
+
+
 def test_repeated_creation_takes_a_new_gfid():
     first, second = Scene("create", False).play(lambda vol: vol.put("/x", b"new!")).requests
-    assert first.xdata != second.xdata == fresh_gfid_xdata(second.asked("gfid-req"))
+    assert first.asked("gfid-req") != second.asked("gfid-req") == second.asked(FRESH_GFID_KEY)
+
+
+@pytest.mark.parametrize("is_applied", [True, False])
+def test_write_bytes_repeats_its_own_rename(is_applied):
+    scene = Scene("rename", is_applied).play(lambda vol: vol.write_bytes("/x", b"new!"))
+    assert (scene.files, scene.error) == (NEW, None)
 
 
 def test_put_keeps_the_version_that_has_followed_it():
