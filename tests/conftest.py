@@ -22,6 +22,7 @@ pytest.register_assert_rewrite("tests.support")
 # Fixtures that several tiers use. They are imported after the line above, so that their assertions are rewritten.
 from tests.support import leases  # noqa: E402
 from tests.support.clock import backend_options  # noqa: E402
+from tests.support.closing import checked_closes, closes_may_fail  # noqa: E402, F401
 from tests.support.cluster.bench import inline_contents  # noqa: E402, F401
 from tests.support.commands import run  # noqa: E402, F401
 from tests.support.example_stages import example_stages  # noqa: E402, F401

@@ -40,9 +40,9 @@ from .sharing.plugins import Setting, settings_of, warn_of_uncompared
 from .sync.connection import Connection
 from .sync.volume import VolumeSync
 from .text import spec_file
+from .unsynced import UnsyncedChanges, sync_file_systems
 from .vfs.bricks import in_process_leaves
 from .vfs.client import Caller
-from .vfs.file_ops import VolumeFiles
 from .vfs.front import note_refusal
 from .vfs.portal import LoopThread, require_native_threads
 from .volume import Volume
@@ -73,7 +73,7 @@ class Keeper:
     """The key for sharing the graph. None if it has no local bricks or must not be shared."""
     _running: Graph = field(init=False)
     """The graph that volumes use. It differs from `graph` if another process owns the bricks."""
-    _volumes: WeakSet[VolumeFiles] = field(init=False, factory=WeakSet)
+    _volumes: WeakSet[Volume] = field(init=False, factory=WeakSet)
     _watched: dict[Caller, ref[Volume]] = field(init=False, factory=dict)
     """The volumes to close when they are dropped. Each stays here until that is done."""
     _coming: int = field(init=False, default=0)
@@ -120,6 +120,7 @@ class Keeper:
         try:
             await self._opened
             volume = Volume(self._running)
+            volume._track_changes()
             self._volumes.add(volume)
         finally:
             self._coming -= 1
@@ -149,11 +150,17 @@ class Keeper:
     def close_when_dropped(self, volume: Volume) -> None:
         """Close a blocking volume once nothing refers to it. Its open files do."""
         assert self.thread is not None
-        finalize, close = self.thread.finalize, partial(self._dropped, volume._caller)
+        assert volume._unsynced is not None
+        finalize, close = self.thread.finalize, partial(self._dropped, volume._caller, volume._unsynced)
         self._watched[volume._caller] = ref(volume, lambda _: finalize(close))
 
-    async def _dropped(self, caller: Caller) -> None:
+    async def _dropped(self, caller: Caller, unsynced: UnsyncedChanges) -> None:
         await caller.release_leaked()
+        try:
+            if not self.over:
+                await unsynced.sync()
+        except OSError as error:
+            log.warning("a volume was dropped without being closed: %s", error)
         del self._watched[caller]
         if not self.over:
             caller.close()
@@ -161,13 +168,16 @@ class Keeper:
         if self._unused.settled or self.over:
             self._ended.when_settled(self.stop_thread)
 
-    async def _left(self, volume: VolumeFiles) -> None:
+    async def _left(self, volume: Volume) -> None:
         """Unregister a closed volume. If it was the last, wait for the graph to close."""
         self._volumes.discard(volume)
         self._watched.pop(volume._caller, None)
         self._close_if_unused()
+        caller = volume._caller
         if self._unused.settled:
             await self._ended
+        elif caller.front.has_changed and not caller.has_remote and find_all(self.graph.nodes, LocalDisk):
+            await sync_file_systems(self._running, caller.call)  # the bricks do not stop, which would sync them
 
     async def _end_awaited(self) -> None:
         try:
@@ -436,8 +446,8 @@ class OpenedSync(AbstractContextManager[VolumeSync]):
         self._volume = self._opening()
         return self._volume
 
-    def __exit__(self, *details: object) -> None:
-        self._volume.__exit__(*details)
+    def __exit__(self, kind: object = None, raised: BaseException | None = None, trace: object = None) -> None:
+        self._volume.__exit__(kind, raised, trace)
 
     def __getattr__(self, name: str) -> NoReturn:
         raise AttributeError(

@@ -5,7 +5,7 @@ import math
 import os
 import re
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, asynccontextmanager, closing, suppress
 from functools import partial, wraps
 from types import TracebackType
 from typing import NoReturn
@@ -26,6 +26,7 @@ lazy from volgraph.translators.protocol import add_watch, fetch_spec, found_no_s
 from .errors import CLOSED, StrPath, at_path
 from .imports import REPLICATION, resolve_imports_at_risk, resolve_lazy_imports
 from .text import spec_words
+from .unsynced import synced_at_end
 from .vfs.bricks import bricks_of
 from .vfs.portal import loop_options as loop_options
 from .volume import Volume
@@ -180,7 +181,7 @@ async def open(
     """Open a volume, as an async context manager: `async with volgraph.open("mirror.vol") as vol`.
 
     This starts the graph and waits until every node is up or down. If another process owns the local bricks, the volume
-    is used through that process. Leaving the block closes all open files and stops the graph.
+    is used through that process. Leaving the block syncs its changes, closes all open files and stops the graph.
 
     - `source`: the path or text of a spec, `gluster://HOST[:PORT]/ID`, a `Spec`, or the top translator of a graph.
     - `top`: the spec's volume to use, by default the last.
@@ -202,6 +203,8 @@ async def open(
     - EBUSY if the local bricks are in use and cannot be shared, for example because the specs differ.
     - EINVAL if a uid or gid is invalid, or on Linux differs from the process's.
     - TypeError if `source` or `wait` has the wrong type, or `top`, `params` or `reloadable` comes with a translator.
+
+    Leaving it raises the errors of `Volume.aclose`, unless the block has raised one of its own.
     """
     graph = await linked(source, top, wait, params, types, dialect, seams, reloadable, chosen_user(uid, gid))
     async with volume_on(graph, seconds(wait), label) as volume:
@@ -237,10 +240,9 @@ async def volume_on(graph: Graph, wait: float, label: str = "", brief: bool = Fa
         async with started(graph, wait, brief) as running:
             volume = Volume(running, label=label)
             when_stopped.callback(volume._caller.end, CLOSED)
-            try:
-                yield volume
-            finally:
-                volume.close()
+            with closing(volume):
+                async with synced_at_end(volume._track_changes().sync):
+                    yield volume
 
 
 async def linked(

@@ -11,6 +11,7 @@ FILES_MAX = 1 << 14
 """Beyond this number of files and directories with unsynced changes, the oldest closed ones are no longer tracked."""
 VERIFIERS_MAX = 256
 """The number of verifiers that are read from one message."""
+ATTRIBUTE_CHANGES = frozenset(("setattr", "fsetattr", "setxattr", "fsetxattr", "removexattr", "fremovexattr"))
 _CHANGED_ENTRIES: dict[str, tuple[int, ...]] = {
     **dict.fromkeys(("create", "mknod", "mkdir", "unlink", "rmdir"), (0,)),
     **dict.fromkeys(("symlink", "link"), (1,)),

@@ -4,6 +4,7 @@ import argparse
 import errno
 import os
 import time
+from contextlib import ExitStack, suppress
 from itertools import chain, islice
 from typing import Any
 
@@ -14,7 +15,7 @@ lazy from volgraph.graph.runtime.processes import is_stopped
 from ..fuse import mountpoint, require_fuse
 from .common import add_command, report
 lazy from ..fuse.mountpoint import TYPE, MountPoint, bind_mounts, mounted_at, mounts_inside, real_path, users_of
-lazy from ..fuse.status import is_dead, liveness_sockets
+lazy from ..fuse.status import is_dead, liveness_sockets, outcome_listener, received_failure
 lazy from ..fuse.status import servers as still_serving
 
 SETTLING_SECONDS = 60.0
@@ -28,7 +29,7 @@ def register(commands: Any) -> None:
     parser = add_command(
         commands,
         "unmount",
-        "The command returns when all changes are written to the bricks. It also cleans up after a killed mount.",
+        "The command returns when all changes are synced, or fails if they may be lost. It also clears a dead mount.",
     )
     parser.add_argument("directory", metavar="DIR", help="the mount point")
     parser.add_argument("--force", action="store_true", help="unmount even if in use; processes lose their open files")
@@ -47,18 +48,29 @@ def unmount(args: argparse.Namespace) -> int:
     if f"{os.getcwd()}/".startswith(f"{place}/"):
         os.chdir("/")  # otherwise this process would keep the mount busy
     dead, servers = is_dead(point), liveness_sockets(point)
+    with ExitStack() as stack:
+        listeners = []
+        for sign in servers:
+            with suppress(ConnectionRefusedError):  # that of an earlier mount with this device number has exited
+                listeners.append(stack.enter_context(outcome_listener(sign)))
+        _detach(place, args.directory, dead or args.force)
+        mountpoint.remove_dead(place, point.source)  # the one that a restart has covered
+        _wait_for_end(point, servers, args.directory)
+        if failure := received_failure(listeners):
+            raise OSError(failure[0], f"unmounted, but {failure[1]}", args.directory)
+    return 0
+
+
+def _detach(place: str, directory: str, is_forced: bool) -> None:
     try:
-        mountpoint.unmount(place, detach=dead or args.force, abort=dead or args.force)
+        mountpoint.unmount(place, detach=is_forced, abort=is_forced)
     except OSError as error:
         if error.errno != errno.EBUSY:
             raise
         inside = (f"the mount at {each.directory}" for each in mounts_inside(place))
         users = ", ".join(islice(chain(inside, users_of(place)), USERS_SHOWN)) or "processes of other users"
-        busy = OSError(errno.EBUSY, f"in use by {users}", args.directory)
+        busy = OSError(errno.EBUSY, f"in use by {users}", directory)
         raise with_remedies(busy, [Remedy("stop using it first, or add --force")]) from None
-    mountpoint.remove_dead(place, point.source)  # the one that a restart has covered
-    _wait_for_end(point, servers, args.directory)
-    return 0
 
 
 def _wait_for_end(point: MountPoint, servers: set[bytes], directory: str) -> None:

@@ -12,11 +12,15 @@ import os
 import secrets
 import socket
 import zlib
+from collections.abc import Sequence
+from contextlib import suppress
 
 import anyio
 
 from volgraph.graph import Graph, fail
 from volgraph.graph.admin import LocalDisk, find_all
+from volgraph.graph.errors import errno_of
+from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.runtime.processes import is_stopped
 from volgraph.graph.status import Remedy, SpecWords
 from volgraph.graph.status.text import with_remedies
@@ -24,6 +28,8 @@ from volgraph.graph.status.text import with_remedies
 from ..admin import admin_of
 from ..admin.health import Health, judge
 from .mountpoint import MountPoint, is_disconnected, mounted_at, query_xattr, real_path
+
+log = get_logger("mount")
 
 # --- liveness sockets -------------------------------------------------------------------------------------------------
 
@@ -44,9 +50,12 @@ def liveness_sockets(point: MountPoint) -> set[bytes]:
     Linux reuses a mount's device number immediately, while the old server may still be finishing, so each server has a
     unique name.
     """
-    begin = b"@" + _liveness_prefix(point).encode()
+    return _abstract_sockets(_liveness_prefix(point).encode())
+
+
+def _abstract_sockets(prefix: bytes) -> set[bytes]:
     with open("/proc/net/unix", "rb") as table:
-        return {name for line in table if (name := line.split()[-1]).startswith(begin)}
+        return {name for line in table if (name := line.split()[-1]).startswith(b"@" + prefix)}
 
 
 def servers(point: MountPoint, among: set[bytes] | None = None) -> list[int]:
@@ -67,6 +76,43 @@ def is_dead(point: MountPoint) -> bool:
 
 def _liveness_prefix(point: MountPoint) -> str:
     return f"volgraph-mount-{point.device}-"
+
+
+# --- the outcome of the last sync -------------------------------------------------------------------------------------
+# The kernel does not wait for a mount's process, so that sends the outcome from its liveness socket to each listener.
+
+OUTCOME_BYTES_MAX = 4096
+
+
+def outcome_listener(sign: bytes) -> socket.socket:
+    """Return a socket that receives only from the liveness socket of this name. Raise ECONNREFUSED if that is gone."""
+    listener = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+    try:
+        listener.connect(b"\0" + sign[1:])  # first, so that nobody else can send to it
+        listener.bind(b"\0outcome-" + sign[1:] + b"-" + secrets.token_hex(4).encode())
+    except OSError:
+        listener.close()
+        raise
+    return listener
+
+
+def send_outcome(sign: socket.socket, error: OSError | None) -> None:
+    """Report to each waiting `volgraph unmount` whether the mount's changes are on disk."""
+    outcome = None if error is None else [errno_of(error), (error.strerror or "")[:500]]
+    for name in _abstract_sockets(b"outcome-" + sign.getsockname()[1:]):
+        with best_effort(log):  # the listener may have exited
+            sign.sendto(json.dumps(outcome).encode(), socket.MSG_DONTWAIT, b"\0" + name[1:])
+
+
+def received_failure(listeners: Sequence[socket.socket]) -> tuple[int, str] | None:
+    """Return the errno and the reason if a mount that has ended has not synced its changes."""
+    outcomes = []
+    for listener in listeners:
+        with suppress(BlockingIOError):  # an earlier mount with this device number has sent its outcome before
+            outcomes.append(json.loads(listener.recv(OUTCOME_BYTES_MAX)))
+    if listeners and not outcomes:
+        return errno.EIO, "changes may not be on disk: the mount process has exited without syncing them"
+    return next(((code, reason) for code, reason in filter(None, outcomes)), None)
 
 
 # --- the health xattr -------------------------------------------------------------------------------------------------

@@ -68,7 +68,7 @@ class Connection:
         if any(each.client == self._wrapped._caller.client for each in list(self.portal.cleanups)):
             self.portal.finish_cleanups()
 
-    def close(self, is_exiting: bool = False) -> None:
+    def close(self, is_exiting: bool = False, is_interrupted: bool = False) -> None:
         """Write the queued log records and all buffers, then close the volume. In a forked child, do nothing."""
         if self._is_closing or self.is_inherited:
             return
@@ -77,7 +77,7 @@ class Connection:
             steps.callback(log_queue.wait_for_delivery)
             if self._when_closed is not None:
                 steps.callback(self._when_closed)
-            steps.callback(self._report, self._wrapped.aclose)
+            steps.callback(self._report, self._wrapped._close, is_interrupted)
             steps.callback(self._finish_own_cleanups)
             try:
                 self._end_waits(Front.close)

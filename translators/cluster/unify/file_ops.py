@@ -39,6 +39,7 @@ from volgraph.graph import (
     started,
 )
 from volgraph.graph.logs import best_effort, get_logger
+from volgraph.translators.common.data_loss import FILES_MAX
 
 from . import attrs as access_lists
 from .attrs import LACKING, SET_ID, merged, merged_or_none
@@ -261,9 +262,24 @@ class FileOps(Translator):
                 await write_location(self.members, fd.gfid, place, iatt)
             return reply
 
-        if fd.gfid in self.members.written:
-            return self._at_fd(call, fd, sync_and_record)
-        return self._at_fd(call, fd, lambda place, _: place.fsync(call, fd, datasync))
+        async def sync_with_entry() -> Changed:
+            reply = await self._at_fd(call, fd, sync)
+            self.members.unsynced_entries.pop(fd.gfid, None)
+            try:
+                await self.members.namespace.fsync(call.with_xdata(None), Fd(fd.gfid), 0)
+            except OSError as error:
+                if error.errno not in LACKING:
+                    self.members.unsynced_entries[fd.gfid] = None
+                    raise
+            return reply
+
+        def sync_only(place: Translator, _: Loc) -> Awaitable[Changed]:
+            return place.fsync(call, fd, datasync)
+
+        sync = sync_and_record if fd.gfid in self.members.written else sync_only
+        if fd.gfid in self.members.unsynced_entries and not datasync:
+            return sync_with_entry()
+        return self._at_fd(call, fd, sync)
 
     # --- fops: extended attributes -----------------------------------------------------------------------------------
 
@@ -481,6 +497,9 @@ async def _set_file(
         if error.errno not in LACKING:
             raise
         return changed
+    members.unsynced_entries[gfid] = None
+    if len(members.unsynced_entries) > 2 * FILES_MAX:  # a closing client has synced the older ones at a checkpoint
+        members.unsynced_entries = dict.fromkeys(list(members.unsynced_entries)[-FILES_MAX:])
     pre, post = merged_or_none(entry.pre, changed.pre), merged_or_none(entry.post, changed.post)
     return Changed(pre, post, changed.xdata)
 

@@ -168,6 +168,8 @@ class Members:
         """The fds of each file that are open through the unify."""
         self.written: set[Gfid] = set()
         """Files with unflushed writes, whose location records may be out of date."""
+        self.unsynced_entries: dict[Gfid, None] = {}
+        """The files whose mode or owner has changed in the namespace since their last fsync, oldest first."""
         self.filled = Counter[Translator]()
         """Per child, the total size of the files written and flushed since the last free-space query."""
         self.filled_in_all = 0

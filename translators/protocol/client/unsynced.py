@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from volgraph.graph import Call, Gfid, ReplyFuture, host, is_outcome_unknown
 from volgraph.graph.xdata import CONTENTS_KEY
-from volgraph.translators.common.data_loss import FILES_MAX, changed_directories, unpack_verifiers
+from volgraph.translators.common.data_loss import ATTRIBUTE_CHANGES, FILES_MAX, changed_directories, unpack_verifiers
 
 LOST = "a power loss on the server may have dropped changes since the last fsync"
 
@@ -25,11 +25,11 @@ class _Counts(NamedTuple):
 
 
 def _needs_sync(fop: str, call: Call, args: Sequence[Any]) -> bool:
-    """Return whether a call changes a file's data without making it durable."""
+    """Return whether a call changes an object without making it durable."""
     if fop == "writev":
         return not (args[0].flags | args[3]) & host.O_SYNC
-    if fop in ("setattr", "fsetattr"):
-        return args[1].size is not None
+    if fop in ATTRIBUTE_CHANGES:
+        return not call.internal or (fop.endswith("setattr") and args[1].size is not None)
     if fop == "mknod":
         return bool(call.asked(CONTENTS_KEY))
     return fop in {"truncate", "ftruncate", "fallocate", "discard", "zerofill", "copy_file_range"}
