@@ -5,10 +5,17 @@ A private `Memory` brick executes every fop. Its `Tree` tracks what changed, and
     PATH                  the contents of the file /PATH
     .volgraph/index/N     the log of the `Index`: entries, gfids, attributes, xattrs and afr's journal
     .volgraph/data/ID     contents that are on their way to their path, or that cannot be stored there
-    .volgraph/owner       a random token of the process that wrote last
+    .volgraph/writers/N   the claim of the process that writes, whose log entries follow number N
 
 One put of a log entry commits a change. No put has to be atomic, because an object is never overwritten or deleted
 while the committed index refers to data in it.
+
+The store has no conditional put, so a new writer fences the old one, which may still be running:
+
+- A writer stores its claim, and then checks that the log is as it has loaded it. After each commit, it checks that no
+  higher claim exists. So the new writer either has a commit of the old one, or that is never acknowledged.
+- Its log starts with a snapshot above all numbers that the old one can use, so a late entry is ignored.
+- A late put or delete can only hit a `contested` path. A file that is stored there keeps a private copy.
 """
 
 import errno
@@ -65,8 +72,13 @@ from ..storage.missed_changes import Parts
 log = get_logger("path_store")
 
 PRIVATE = ".volgraph"
-INDEX, DATA, OWNER = f"{PRIVATE}/index", f"{PRIVATE}/data", f"{PRIVATE}/owner"
+INDEX, DATA, WRITERS = f"{PRIVATE}/index", f"{PRIVATE}/data", f"{PRIVATE}/writers"
+OWNER = f"{PRIVATE}/owner"
+"""The claim that releases up to 0.6 have left."""
 FORMAT = 1
+SPAN = 10**12
+"""An entry's number has three digits in this base: a count of writers, the writer's random id, and a serial number."""
+CHANGED = "the store is missing, or another process has changed it"
 ENTRIES_MIN = 50
 """The minimum number of log entries between two snapshots, and the maximum that one commit deletes."""
 ROWS_PER_ENTRY = 50
@@ -150,7 +162,12 @@ class Index:
         """The objects to delete after the next commit. Each entry lists them, in case the process dies first."""
         self.is_owner = False
         """Whether this process has written to the store."""
-        self._token = objects.node.seams.new_gfid().text.encode()
+        self.has_predecessor = False
+        """Whether it has replaced the claim of another process, which was killed or is still running."""
+        self._id = int.from_bytes(objects.node.seams.new_gfid()) % SPAN
+        self._claim = 0
+        self._torn: str | None = None
+        """The path of the newest entry, if that was incomplete when the index was loaded."""
         self._changes: dict[str, dict[str, Any]] = {}
         self._last = 0
         """The number of the newest entry that may exist."""
@@ -177,13 +194,13 @@ class Index:
                 else:
                     self.tables[table][key] = row
 
-    async def _entries(self) -> dict[int, str]:
-        names = ((path.rpartition("/")[2], path) for path in await self.objects.list(INDEX))
+    async def _numbered(self, directory: str) -> dict[int, str]:
+        names = ((path.rpartition("/")[2], path) for path in await self.objects.list(directory))
         return {int(name): path for name, path in names if name.isdecimal()}
 
     async def load(self) -> None:
         """Read the newest snapshot and the entries after it. Torn entries at the end set the flag `suspect`."""
-        paths = await self._entries()
+        paths = await self._numbered(INDEX)
         numbers = sorted(paths, reverse=True)
         entries: dict[int, Any] = {}
         for number in numbers:
@@ -206,26 +223,52 @@ class Index:
         self._current = [paths[number] for number in entries]
         self._obsolete = [paths[number] for number in numbers if number not in entries]
         self._needs_snapshot = self._last not in entries
+        self._torn = paths.get(self._last) if self._needs_snapshot else None
         if entries and self._needs_snapshot:  # the entry may also have been acknowledged, and corrupted later
             self.tables["flags"]["suspect"] = True
 
     async def verify(self) -> None:
         """Raise `StoreError` if the store is unreachable, has disappeared, or was changed by another process."""
         if self.is_owner:
-            unchanged = await self.objects.get(OWNER) == self._token
+            unchanged = max(await self._numbered(WRITERS), default=0) == self._claim
         else:
-            unchanged = max(await self._entries(), default=0) == self._last
+            unchanged = max(await self._numbered(INDEX), default=0) == self._last
+            if unchanged and self._torn:  # its put may have been in progress
+                unchanged = _decoded(await self.objects.get(self._torn)) is None
         if not unchanged:
-            raise StoreError("the store is missing, or another process has changed it")
+            raise StoreError(CHANGED)
 
     async def claim(self) -> None:
-        """Prepare to write. A process that wrote earlier notices this at its next `verify`."""
+        """Prepare to write. A process that wrote earlier notices this before it acknowledges another change."""
         await self.verify()
-        if not self.is_owner:
-            await self.objects.put(OWNER, self._token)
-            if await self.objects.get(OWNER.upper()) == self._token:
+        if self.is_owner:
+            return
+        objects = self.objects
+        count = max([self._last, *await self._numbered(WRITERS)]) // SPAN**2 + 1
+        claim = (count * SPAN + self._id) * SPAN
+        path, token = f"{WRITERS}/{claim}", str(claim).encode()
+        try:
+            await objects.put(path, token)
+            if await objects.get(path.upper()) == token:
                 raise StoreError("the store ignores case, so /a would overwrite /A")
-            self.is_owner = True
+            claims = await self._numbered(WRITERS)
+            if max(claims, default=0) != claim:
+                raise StoreError(CHANGED)
+            await self.verify()
+        except StoreError:
+            with suppress(StoreError):
+                await objects.delete(path)  # so that the other process continues
+            raise
+        self.has_predecessor |= len(claims) > 1
+        for older in (*claims.values(), OWNER):
+            if older != path:
+                await objects.delete(older)
+        self._claim = self._last = claim
+        self.is_owner = self._needs_snapshot = True
+
+    async def release(self) -> None:
+        """Withdraw the claim. Nothing may be written afterwards."""
+        await self.objects.delete(f"{WRITERS}/{self._claim}")
 
     async def commit(self, snapshot: bool = False) -> None:
         """Store the changed rows atomically."""
@@ -239,6 +282,7 @@ class Index:
         self._current.append(path)
         self._needs_snapshot = True
         await self.objects.put(path, _digest(body).encode() + b"\n" + body)
+        await self.verify()
         self._needs_snapshot, self._changes = False, {}
         if snapshot:
             self._obsolete += self._current[:-1]
@@ -510,6 +554,25 @@ class Storage:
         self._was_suspect = self.tree.suspect
         self._interrupted: list[str] | None = index.tables["flags"].get("unsaved", [])
         """The files that an earlier process was writing when it died. None once `_recover` has run."""
+        self._contested = self._paths_in_flux()
+
+    def _paths_in_flux(self) -> dict[str, str | None]:
+        """Return the paths that the last writer may change without another commit, with the digests that it means."""
+        paths = dict[str, str | None].fromkeys(self.index.garbage)
+        for inode in self.tree.moved:
+            row = self._contents.get(inode.gfid.hex())
+            for path in self.tree.paths_of(inode):
+                if row is None or not row["size"]:  # see `_upload`
+                    paths[path] = None
+                elif path not in row["paths"]:
+                    paths.setdefault(path, row["sha256"])
+        return paths
+
+    def _is_contested(self, paths: Iterable[str], data_digest: str) -> bool:
+        """Return whether a late request of the previous writer could destroy this data at one of the paths."""
+        if not self.index.has_predecessor or data_digest == _digest(b""):
+            return False
+        return any(self._contested.get(path, data_digest) != data_digest for path in paths)
 
     async def download(self, inode: Inode) -> None:
         """Cache a file's contents. Raise EBADMSG if its object is missing or was changed."""
@@ -572,14 +635,13 @@ class Storage:
             data = contents.read(0, contents.size)
         else:
             data = b"".join(contents.pages[page].ljust(PAGE, b"\0") for page in pages)
-        old = self._contents.get(key)
-        if old and not old["size"] and old["paths"] and pages is None:  # in place, because there is nothing to lose
-            paths = old["paths"]
-        else:
+        old, digest = self._contents.get(key), _digest(data)
+        paths = old["paths"] if old and not old["size"] and pages is None else []  # in place: there is nothing to lose
+        if not paths or self._is_contested(paths, digest):
             paths = [self._private_path()] if data else []
         for path in paths:
             await self.objects.put(path, data)
-        self._set_contents(key, {"size": contents.size, "sha256": _digest(data), "pages": pages, "paths": paths})
+        self._set_contents(key, {"size": contents.size, "sha256": digest, "pages": pages, "paths": paths})
         self.tree.moved[inode] = None
 
     async def _tidy(self) -> None:
@@ -594,7 +656,9 @@ class Storage:
 
     async def _recover(self, interrupted: list[str]) -> None:
         """Remove the data of uploads that an earlier process did not commit."""
-        for path in await self.objects.list(DATA):
+        stored = await self.objects.list(DATA)
+        await self.index.verify()  # otherwise they could be those of the next process
+        for path in stored:
             if path not in self._holders:
                 await self.objects.delete(path)
         for row in map(self._contents.get, interrupted):
@@ -626,9 +690,11 @@ class Storage:
                     await self.objects.delete(path)
 
     async def _move(self, key: str, wanted: list[str]) -> None:
-        """Store a file's contents at exactly these paths, or at a private one if there are none."""
+        """Store a file's contents at exactly these paths, and privately if there are none or one is contested."""
         row = self._contents[key]
-        wanted = wanted or [path for path in row["paths"] if path.startswith(f"{DATA}/")] or [self._private_path()]
+        if not wanted or self._is_contested(wanted, row["sha256"]):
+            private = [path for path in row["paths"] if path.startswith(f"{DATA}/")]
+            wanted = [*wanted, *(private or [self._private_path()])]
         if set(wanted) == set(row["paths"]):
             return
         new = [path for path in wanted if path not in row["paths"]]
@@ -662,7 +728,8 @@ class PathStore(Translator, Diagnosable):
     """A base class for bricks on object storage. A subclass implements `get`, `put`, `delete` and `list`.
 
     Paths are relative, with `/` as the separator. The store must be empty when first used, must distinguish upper and
-    lower case, and must show each change to later calls. One process at a time may use it.
+    lower case, and must show each change to later calls. One process at a time may use it: once another one
+    has written, the brick is offline until it is opened again.
 
     An exception from one of the four methods takes the brick offline, until it has stored everything that is
     outstanding. The methods are never called concurrently.
@@ -737,6 +804,7 @@ class PathStore(Translator, Diagnosable):
                     await storage.save(everything=True)
                     await storage.index.verify()
                     await storage.index.commit(snapshot=True)
+                    await storage.index.release()
         except (StoreError, TimeoutError) as error:
             if storage.tree.unsaved:
                 log.warning("%s: writes that were not synced are lost: %s", self.name, str(error) or "timed out")

@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager, suppress
 from itertools import count
 
 import anyio
+import attrs
 import pytest
 
 import volgraph
@@ -65,7 +66,7 @@ async def test_files_are_stored_at_their_paths():
         await vol.unlink("/gone")
 
         assert bucket.files == {"moved/e/f": NEW + NEW, "link": NEW + NEW, "empty": b"", "replaced": NEW}
-    assert len(bucket.objects) == len(bucket.files) + 2  # one snapshot and the owner
+    assert len(bucket.objects) == len(bucket.files) + 1  # one snapshot
 
 
 async def test_concurrent_renames_may_swap_two_files():
@@ -270,7 +271,10 @@ async def test_change_is_atomic_whichever_call_fails(name, last_change):
                 assert await files_of(vol) in ([after] if acknowledged else [BEFORE, after, *between]), calls
                 await vol.chmod("/", 0o700)  # the first change finishes interrupted moves
                 assert await files_of(vol) == store.files, calls
-                assert not [path for path in store.objects if path.startswith(".volgraph/data/")]
+            if store is killed:  # its successor has kept a copy of what a late request could destroy
+                async with opened(store) as vol:
+                    await vol.chmod("/", 0o755)
+            assert not [path for path in store.objects if path.startswith(".volgraph/data/")]
         if not failed:
             break
     assert acknowledged
@@ -389,3 +393,89 @@ async def test_damaged_object_is_never_read_and_is_healed(damage):
     async with mirror(bucket, disk) as vol:
         assert (await vol.heal(verify=True)).clean
     assert bucket.files == {"f": OLD}
+
+
+# --- a second writer --------------------------------------------------------------------------------------------------
+
+
+@attrs.define(eq=False)
+class StallingBrick(BucketBrick):
+    """Call number `stall_at` of the store waits for `resume`, before it has any effect or in the middle of a put."""
+
+    stall_at: int = attrs.field(default=0, kw_only=True)
+    tears: bool = attrs.field(default=False, kw_only=True)
+    stalled: anyio.Event = attrs.field(factory=anyio.Event, kw_only=True)
+    resume: anyio.Event = attrs.field(factory=anyio.Event, kw_only=True)
+
+    async def stall(self, path=None, data=b""):
+        self.stall_at -= 1
+        if self.stall_at == 0:
+            if self.tears and path:
+                self.bucket.objects[path] = data[: len(data) // 2]
+            self.stalled.set()
+            await self.resume.wait()
+
+    async def put(self, path, data):
+        await self.stall(path, data)
+        await super().put(path, data)
+
+    async def delete(self, path):
+        await self.stall()
+        await super().delete(path)
+
+    async def list(self, directory):
+        await self.stall()
+        return await super().list(directory)
+
+
+async def overtaken_at(start, call, tears, resumes_after_open):
+    """Stall a writer at one call while a second one runs. Return the store and the acceptable contents, or None."""
+    bucket, allowed = Bucket(dict(start.objects)), {"shared": {OLD}}
+    brick = StallingBrick("bucket", bucket=bucket, tears=tears)
+
+    async def write(vol, name, data):
+        before = set(allowed.get(name, ()))
+        try:
+            await vol.write_bytes(name, data)
+            allowed[name] = (allowed.get(name, set()) - before) | {data}  # a concurrent write may be the later one
+        except OSError:
+            if name in allowed:
+                allowed[name].add(data)
+
+    async def first(vol):
+        await write(vol, "first", OLD)
+        await write(vol, "shared", b"first")
+        brick.stalled.set()
+        finished.set()
+
+    async with Graph(brick) as graph, anyio.create_task_group() as tasks:
+        await graph.heard_from_all(5)
+        brick.stall_at, finished = call, anyio.Event()
+        tasks.start_soon(first, Volume(graph, umask=0o022))
+        await brick.stalled.wait()
+        if finished.is_set():
+            brick.stall_at = 0
+            return None
+        async with opened(bucket) as second:
+            if resumes_after_open:
+                brick.resume.set()
+                await finished.wait()
+            await write(second, "second", NEW)
+            await write(second, "shared", b"second")
+        brick.resume.set()
+    return bucket, allowed
+
+
+@pytest.mark.parametrize("resumes_after_open", [False, True])
+@pytest.mark.parametrize("tears", [False, True])
+async def test_second_writer_loses_no_acknowledged_file_wherever_the_first_stalls(tears, resumes_after_open):
+    async with opened(start := Bucket()) as vol:
+        await vol.write_bytes("shared", OLD)
+    for call in count(1):
+        if (outcome := await overtaken_at(start, call, tears, resumes_after_open)) is None:
+            break
+        bucket, allowed = outcome
+        async with opened(bucket) as vol:
+            for name, contents in allowed.items():
+                assert await vol.read_bytes(name) in contents, (call, name)
+    assert call > 20
