@@ -299,7 +299,8 @@ class Cipher(BlockTransform, Diagnosable, Healable, HoldsSecrets, Placed):
         return reply  # type: ignore[no-any-return]
 
     async def _hidden_in(self, directory: Gfid) -> set[bytes]:
-        return {RECORD_NAME} if directory == ROOT_GFID else await super()._hidden_in(directory)
+        hidden = await super()._hidden_in(directory)
+        return hidden | {RECORD_NAME} if directory == ROOT_GFID else hidden
 
     def features(self, inherited: Features) -> Features:
         features = super().features(inherited)

@@ -11,7 +11,7 @@ inode       one object, and sparse file contents
 
 from .inode import PAGE, Inode, SparseBytes
 from .memory import Memory
-from .store import Fault, Faults, Item, Keep, MemoryChangeJournal, MemoryStore, Place
+from .store import Fault, Faults, Item, Journal, Keep, MemoryChangeJournal, MemoryStore, Place
 
 __all__ = [
     "PAGE",
@@ -19,6 +19,7 @@ __all__ = [
     "Faults",
     "Inode",
     "Item",
+    "Journal",
     "Keep",
     "Memory",
     "MemoryChangeJournal",

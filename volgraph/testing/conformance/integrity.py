@@ -2,7 +2,8 @@
 
 import errno
 import os
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+import random
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -10,8 +11,9 @@ from volgraph.graph import Capability, Data, Fd, Graph, Loc, children_first, wri
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.restart import rebuilt
+from volgraph.translators.base import BlockTransform
 from volgraph.translators.base.path_store import Objects, PathStore, StoreError, direct_access
-from volgraph.translators.storage.memory import Memory
+from volgraph.translators.storage.memory import Journal, Memory
 
 from .contents import DIGITS, read
 from .harness import DATA_FOPS, LARGE, Broken, Chapter, Fop, FopBench, NotApplicable, holds, reply_lost, same
@@ -62,12 +64,17 @@ async def truncation_discards_every_part_of_a_large_file(bench: FopBench) -> Non
         same(await read(bench, fd, 10, offset), bytes(10), f"contents at {offset}, after truncating and extending")
 
 
-@scale(needs=Capability.PARTIAL_WRITES)
-async def large_synced_file_survives_power_loss(bench: FopBench) -> None:
+def _memory_bricks(bench: FopBench) -> list[Memory]:
     leaves = [node for node in children_first(bench.top) if not node.below]
     bricks = [node for node in leaves if isinstance(node, Memory)]
     if bricks != leaves:
         raise NotApplicable("only in-memory bricks can lose power")
+    return bricks
+
+
+@scale(needs=Capability.PARTIAL_WRITES)
+async def large_synced_file_survives_power_loss(bench: FopBench) -> None:
+    bricks = _memory_bricks(bench)
     fd = await _scattered_file(bench)
     await bench.top.fsync(bench.call(), fd, 0)
     await bench.top.fsyncdir(bench.call(), await bench.opened_directory(), 0)
@@ -79,6 +86,54 @@ async def large_synced_file_survives_power_loss(bench: FopBench) -> None:
         again = await bench.opened(fd.gfid, os.O_RDONLY)
         for offset in OFFSETS:
             same(await read(bench, again, 10, offset), DIGITS, f"contents at {offset}, after fsync and a power loss")
+
+    bench.after_restart = after_restart
+
+
+class _TearsLastWrite(random.Random):
+    """Makes a torn power loss keep everything but the last quarter of the last write."""
+
+    def choice(self, writes: Sequence[Any]) -> Any:  # type: ignore[override]
+        return writes[-1]
+
+    def randrange(self, length: int) -> int:  # type: ignore[override]
+        return length * 3 // 4
+
+
+def _detects_damage(node: BlockTransform) -> bool:
+    header = node.new_header()
+    stored = node.encode(header, 0, DIGITS)
+    for at in range(len(stored)):
+        try:
+            node.decode(header, 0, stored[:at] + bytes([stored[at] ^ 1]) + stored[at + 1 :])
+        except OSError as error:
+            log_ignored(log, error)
+        else:
+            return False
+    return True
+
+
+@scale(needs=Capability.PARTIAL_WRITES)
+async def torn_append_spares_synced_bytes(bench: FopBench) -> None:
+    """A translator that rewrites the end of a file to append must first save what was synced of it."""
+    bricks, fd, synced = _memory_bricks(bench), await bench.created(), 50 * DIGITS
+    await write_in_full(bench.top, bench.call(), fd, synced, 0)
+    for node in children_first(bench.top):
+        is_nested = any(isinstance(each, BlockTransform) for each in children_first(node)[:-1])
+        if isinstance(node, BlockTransform) and (is_nested or not _detects_damage(node)):
+            raise NotApplicable(f"{node.name} cannot detect a torn block, or is above another transform")
+    await bench.top.fsync(bench.call(), fd, 0)
+    await bench.top.fsyncdir(bench.call(), await bench.opened_directory(), 0)
+    for brick in bricks:
+        brick.store.journal = brick.store.journal or Journal()
+    await write_in_full(bench.top, bench.call(), fd, synced, len(synced))
+    await bench.top.flush(bench.call(), fd)
+    for brick in bricks:
+        brick.crash("torn", _TearsLastWrite())
+
+    async def after_restart(bench: FopBench) -> None:
+        again = await bench.opened(fd.gfid, os.O_RDONLY)
+        same(await read(bench, again, len(synced), 0), synced, "the synced bytes, after a power loss in an append")
 
     bench.after_restart = after_restart
 

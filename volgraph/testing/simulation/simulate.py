@@ -25,7 +25,7 @@ from volgraph.graph.healing import HealRequest
 from volgraph.graph.host import errorcode
 from volgraph.graph.linking.placement import placement_of
 from volgraph.graph.logs import best_effort, get_logger, ignoring
-from volgraph.translators.base import BlockTransform
+from volgraph.translators.base import BlockTransform, saved_tails
 
 from .. import _common, _options
 from .._common import CheckFailed, innermost_error, quiet, replay_call, validate_stack
@@ -355,7 +355,7 @@ def _plain_image(tree: Tree, nodes: Iterable[Translator], brick: str, image: Ima
                     xattrs={key: value for key, value in item.xattrs.items() if key not in reserved},
                 )
                 for path, item in image.items()
-                if path not in reserved
+                if path not in reserved and not path.startswith(f"/{saved_tails.DIRECTORY.decode()}")
             }
     return image
 
