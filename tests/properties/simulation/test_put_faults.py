@@ -47,7 +47,10 @@ def test_outcome_matches_contents(events, stack):
 
 async def trashed(vol):
     return {
-        await vol.read_bytes(f"{above}/{name}") async for above, _, names in vol.walk("/.trashcan") for name in names
+        await vol.read_bytes(f"{above}/{name}")
+        async for above, directories, _ in vol.walk("/.trashcan")
+        for name in await raw_listdir(vol, above)
+        if name not in directories
     }
 
 
