@@ -83,8 +83,9 @@ class Retries:
 
     def symlink(self, caller: Caller, node: Node) -> tuple[Iatt, bytes] | None:
         """Return the attributes and target of a symlink that the caller has pinned."""
-        retry = self._by_thread.get(caller.full.pid)
-        return retry and next((each for each in retry.symlinks.values() if each[0].gfid == node.gfid), None)
+        if (retry := self._by_thread.get(caller.full.pid)) is None:
+            return None
+        return next((each for each in retry.symlinks.values() if each[0].gfid == node.gfid), None)
 
     def is_pin_of_other(self, caller: Caller, file: OpenFile) -> bool:
         return any(retry.file is file for thread, retry in self._by_thread.items() if thread != caller.full.pid)

@@ -26,9 +26,9 @@ from random import Random
 import attrs
 
 from volgraph.graph import NULL_GFID, Call, Gfid, Iatt, Loc, Translator, host
-from volgraph.vfs.xattr_names import TRASH_KEY
 
-DIRECTORY_KEY = TRASH_KEY
+DIRECTORY_KEY = "volgraph.trash"
+"""A virtual xattr of the root: the name of the trash directory. Only an active trash answers it."""
 REMOVED_DIRECTORY_KEY = "user.volgraph.removed"
 """On a directory in a batch that stands for a removed one: its mode in octal, uid and gid, separated by spaces."""
 RECORD_KEY = "user.volgraph.record"

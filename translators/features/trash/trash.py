@@ -50,7 +50,6 @@ from volgraph.graph.options import Converted, boolean, duration, retention, shar
 from volgraph.graph.sparse import SparseReader, write_sparse
 from volgraph.graph.xdata import ANNOUNCED_SIZE_KEY, CONTENTS_KEY
 from volgraph.translators.base import Change, ChangeHook, Files
-from volgraph.vfs.staging import is_staged
 
 from .clock import reading_interval, record_reading
 from .expiry import EXPIRY_SECONDS, RESERVE_BYTES, Expiry, VersionIndex, spare_bytes
@@ -227,17 +226,9 @@ def _announced_size(call: Call) -> int:
     return max(size, 0) if isinstance(size, int) else 0
 
 
-def _file_key(change: Change, old: Iatt) -> FileKey:
-    if change.from_put and isinstance(change.target, Loc):
-        return change.target.parent, change.target.name
-    return old.gfid
-
-
 def _is_of_staged_file(change: Change) -> bool:
     """Return whether a change destroys a staged file, which nobody has seen under its final name."""
-    if isinstance(change.target, Loc) and change.target.name:
-        return is_staged(change.target.name)
-    return change.from_put
+    return change.from_put and change.fop != "rename"
 
 
 class _CannotKeep(Exception):
@@ -419,14 +410,12 @@ class Trash(ChangeHook, Placed):
         return made
 
     def rename(self, call: Call, old: Loc, new: Loc) -> Awaitable[Renamed]:
-        if not is_staged(old.name):  # the next file under either name is not a version of the last one
-            self._copied.pop((old.parent, old.name), None)
-            self._copied.pop((new.parent, new.name), None)
+        self._end_interval(old)
         return super().rename(call, old, new)
 
-    def unlink(self, call: Call, loc: Loc, xflags: int = 0) -> Awaitable[Removed]:
-        self._copied.pop((loc.parent, loc.name), None)
-        return super().unlink(call, loc, xflags)
+    def _end_interval(self, entry: Loc) -> None:
+        """Note that a file leaves its name. The next one there is not a version of it, and must not be superseded."""
+        self._copied.pop((entry.parent, entry.name), None)
 
     def watches(self, fop: str, target: Loc | Fd) -> bool:
         if fop in ("unlink", "rmdir", "rename", *TRUNCATING_FOPS):
@@ -485,6 +474,8 @@ class Trash(ChangeHook, Placed):
 
     async def around[R](self, change: Change, apply: Callable[[], Awaitable[R]]) -> R:
         old = change.old
+        if change.size is None and not change.from_put and isinstance(change.target, Loc):
+            self._end_interval(change.target)
         if old is None:
             return await self._without_keeping(change, apply, "it cannot be read")
         path = change.path or f"{UNKNOWN_PATHS}/{old.gfid.text}"
@@ -572,9 +563,9 @@ class Trash(ChangeHook, Placed):
         if change.fop == "unlink" and isinstance(target, Loc):
             self._scratch.kept(call, target, old.gfid)
         is_first = True
-        if change.from_put:
+        if change.from_put and isinstance(target, Loc):
             copy = _Copy(batch, path, Loc(kept, item.parent, item.name))
-            is_first = await self._supersede(_file_key(change, old), copy)
+            is_first = await self._supersede((target.parent, target.name), copy)
         if kept != old.gfid and is_first:  # the record of a superseded version would outlast it
             record = attrs.evolve(self._new_record(RecordKind.COPY, old), gfid=kept)
             await self._add_record(call, f"{UNKNOWN_PATHS}/{old.gfid.text}", record)

@@ -154,13 +154,16 @@ async def test_rewrites_keep_the_first_and_latest_version_of_each_interval(call)
         assert len(await vol.listdir(f"/.trashcan/{vol._caller.call.uid}")) == 4
 
 
-@pytest.mark.parametrize("vacate", [lambda vol: vol.unlink("/f"), lambda vol: vol.rename("/f", "/g")])
-async def test_another_file_under_a_busy_name_is_not_superseded(vacate):
+@pytest.mark.parametrize("way", ["unlink", "rename away", "rename over"])
+async def test_another_file_under_a_busy_name_is_not_superseded(way):
     async with opened() as vol:
         for contents in b"1", b"2":
             await vol.write_bytes("/f", contents)
-        await vacate(vol)
-        for contents in b"thesis", b"3", b"4", b"5":
+        await vol.write_bytes("/thesis", b"thesis")
+        if way != "rename over":
+            await (vol.unlink("/f") if way == "unlink" else vol.rename("/f", "/g"))
+        await vol.rename("/thesis", "/f")
+        for contents in b"3", b"4", b"5":
             await vol.write_bytes("/f", contents)
 
         assert ("/f", b"thesis") in await trashed_files(vol)
