@@ -8,6 +8,7 @@ import anyio
 import pytest
 
 import volgraph
+from tests.support.listings import raw_listdir
 from tests.support.rules import blame_mirror
 from volgraph import VersionConflictError, testing
 from volgraph.graph import Call, Fd
@@ -65,7 +66,7 @@ async def check_replacement(vol, checks_conditions):
     for data in (testing.payload(150_000, 0), b"", b"-"):
         version = await vol.put(PATH, data)
         assert await read(vol) == (data, version)
-    assert (await vol.listdir("/d"), await vol.getxattr(PATH, acl.ACCESS)) == (["file"], ACL)
+    assert (await raw_listdir(vol, "/d"), await vol.getxattr(PATH, acl.ACCESS)) == (["file"], ACL)
     if checks_conditions:
         with mock.patch.object(Upload, "_check_target"):
 
@@ -123,10 +124,10 @@ class Scene:
         for host in self.seams.keys() - {"one"}:
             self.seams[host].clock.skew_seconds += DAY + 1
         await self.two.heal(verify=True)
-        assert await self.two.listdir("/d") == ["file"]
+        assert await raw_listdir(self.two, "/d") == ["file"]
 
     async def temporary_removed(self):
-        (name,) = set(await self.two.listdir("/d")) - {"file"}
+        (name,) = set(await raw_listdir(self.two, "/d")) - {"file"}
         await self.two.unlink(f"/d/{name}")
 
     async def play(self, events):
@@ -146,7 +147,7 @@ class Scene:
         for name in self.disks:
             self.network.accept_again(name)
         await anyio.sleep(5)
-        assert set(await self.two.listdir("/d")) <= {"file"}, "a temporary file is left"
+        assert set(await raw_listdir(self.two, "/d")) <= {"file"}, "a temporary file is left"
         if outcome == "stored":
             await self.power_loss()
         return outcome, await self.two.read_text(PATH) if await self.two.exists(PATH) else None

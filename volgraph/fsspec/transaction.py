@@ -28,7 +28,8 @@ from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.logs import best_effort, get_logger, warn_lines
 
 from ..sync.volume import VolumeSync
-from .files import PendingWrite, close_all_layers, hidden_sibling
+from ..vfs.dirs import ALL_STAGED
+from .files import PendingWrite, close_all_layers
 from .volumes import SharedVolume
 from .workarounds import TransactionOwner, deferred_signals, stack_of, waiting_for_this_thread
 
@@ -36,12 +37,20 @@ from .workarounds import TransactionOwner, deferred_signals, stack_of, waiting_f
 # A removed entry is hidden in its directory until the transaction ends.
 
 
+def hidden_sibling(volume: VolumeSync, path: str) -> str:
+    """Return a path for a removed entry. It may be the only copy, so it has no staged name, which would expire."""
+    directory, name = posixpath.split(path)
+    # A character takes up to 4 of the 255 bytes. Keep the suffix, since a unify may choose the disk by it.
+    short = name if len(name) <= 50 else name[:38] + name[-12:]
+    return posixpath.join(directory, f".{short}.{volume.graph.seams.random.getrandbits(48):012x}.removed")
+
+
 class Removed:
     """A removed file, or a removed directory with its contents."""
 
     def __init__(self, shared: SharedVolume, volume: VolumeSync, path: str, is_directory: bool) -> None:
         self.shared, self.volume, self.path, self.is_directory = shared, volume, path, is_directory
-        self.temp = hidden_sibling(volume, path, ".removed")
+        self.temp = hidden_sibling(volume, path)
         self.leave = shared.in_use_by(self)
         self.is_hidden = True
         self.written: list[PendingWrite] = []
@@ -89,7 +98,8 @@ class Removed:
         elif os.path.samestat(before, now):  # it was saved as a hard link, and never replaced
             self.volume.unlink(old)
         elif S_ISDIR(before.st_mode) and S_ISDIR(now.st_mode):
-            for name in self.volume.listdir(old):
+            _, entries = self.volume._wait(self.volume._wrapped._scan_whole, old, None, ALL_STAGED)
+            for name in [host.fsdecode(raw) for raw, _ in entries]:
                 self._put_back(posixpath.join(old, name), posixpath.join(new, name))
             with best_effort(log):
                 self.volume.rmdir(old)
@@ -131,13 +141,15 @@ class Pending:
         self._removed_temps: set[str] = set()
         self._written_temps: dict[str, PendingWrite] = {}
         self._unlisted: set[PendingWrite] = set()
-        """The writes that a listing has shown only under their hidden name."""
+        """The writes that a listing has omitted."""
+        self.staged_names: set[bytes] = set()
 
     def add(self, change: PendingWrite | Removed) -> None:
         if isinstance(change, PendingWrite):
             change.seems_free = not self._unlisted.isdisjoint(self._at(change.path))
             self._written.setdefault(change.path, []).append(change)
             self._written_temps[change.temp] = change
+            self.staged_names.add(host.fsencode(posixpath.basename(change.temp)))
         elif not isinstance(change, Moved):
             self._removed.append(change)
             self._removed_temps.add(change.temp)
@@ -158,7 +170,7 @@ class Pending:
             raise OSError(errno.EOPNOTSUPP, later, waiting)
 
     def was_listed(self, entry: str) -> None:
-        """Record that a listing has shown this entry under its real name in the volume."""
+        """Record that a listing has met this entry, and so omits the write if it is a staged file."""
         if (held := self._written_temps.get(entry)) is not None:
             self._unlisted.add(held)
 

@@ -39,6 +39,7 @@ from ._common import (
     shrink,
     validate_stack,
 )
+from .in_place import write_in_place
 from .payloads import excerpts, mixed_payload
 from .positions import (
     AS_REPLICA,
@@ -377,7 +378,7 @@ class Runner:
 
     async def _change(self, volume: Volume, data: bytes, verb: str, path: str, *args: str) -> None:
         if verb == "write":
-            await volume.write_bytes(path, data)
+            await write_in_place(volume, path, data)
         elif verb == "overwrite":
             async with volume.open(path, "r+b") as file:
                 await file.pwrite(data, int(args[0]))

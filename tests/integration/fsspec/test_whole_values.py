@@ -12,13 +12,15 @@ import fsspec
 import pytest
 
 import volgraph
+from tests.support.listings import raw_listdir_sync
 from tests.support.mirrors import memory_mirror, recommended_memory_mirror
 from tests.support.put_scenes import ACL
 from volgraph.graph import Loc
 from volgraph.graph.features import INLINE_BYTES_MAX
 from volgraph.translators import Distribute, Memory, Shard, Trace, Trash, Unify
-from volgraph.vfs.put import ACL_KEY, Upload
+from volgraph.vfs.put import Upload
 from volgraph.vfs.staging import staged_name
+from volgraph.vfs.xattr_names import ACL_KEY
 
 LARGE = b"n" * (INLINE_BYTES_MAX + 1)
 STACKS = {
@@ -114,14 +116,18 @@ def test_target_is_unchanged_until_the_value_is_complete(fs, store, old, monkeyp
         fs.pipe("/d/f", old)
     before_publishing(monkeypatch, look)
     store(fs, "/d/f", LARGE)
-    assert (seen, fs.cat("/d/f"), fs.volume.listdir("/d")) == ([old], LARGE, ["f"])
+    assert (seen, fs.cat("/d/f"), raw_listdir_sync(fs.volume, "/d")) == ([old], LARGE, ["f"])
 
 
 @pytest.mark.parametrize("data", [b"", b"small"])
-def test_small_new_file_is_created_with_its_contents_also_in_a_new_directory(fs, store, data, monkeypatch):
-    monkeypatch.setattr(Upload, "begin", lambda _: pytest.fail("a temporary file was used"))
+def test_small_new_file_is_absent_until_it_is_synced_also_in_a_new_directory(fs, store, data, monkeypatch):
+    async def look(vol):
+        seen.append(await vol.exists("/d/e/f"))
+
+    seen = []
+    before_publishing(monkeypatch, look)
     store(fs, "/d/e/f", data)
-    assert fs.cat("/d/e/f") == data
+    assert (seen, fs.cat("/d/e/f")) == ([False], data)
 
 
 @each_stack
@@ -153,7 +159,7 @@ def test_full_volume_keeps_old_file_and_frees_the_space(open_fs):
     fs.pipe("/f", old := b"o" * (2 << 20))
     with pytest.raises(OSError, match="No space") as caught:
         fs.pipe("/f", bytes(2 << 20))
-    assert (caught.value.errno, fs.volume.listdir("/"), fs.cat("/f")) == (errno.ENOSPC, ["f"], old)
+    assert (caught.value.errno, raw_listdir_sync(fs.volume, "/"), fs.cat("/f")) == (errno.ENOSPC, ["f"], old)
 
 
 def test_readers_see_whole_values_beside_two_writers_and_a_trash(open_fs):
@@ -206,7 +212,7 @@ def test_xattrs_are_kept_if_the_directory_is_renamed_during_the_upload(fs):
 def test_file_can_be_emptied_on_a_full_volume(open_fs, monkeypatch):
     fs = open_fs(Memory("m"))
     fs.pipe("/f", b"old")
-    refuse(monkeypatch, Upload, "begin", errno.ENOSPC)
+    refuse(monkeypatch, Upload, "_begin", errno.ENOSPC)
     fs.pipe("/f", b"")
     assert fs.cat("/f") == b""
 
@@ -259,7 +265,7 @@ def test_file_that_a_rename_would_change_is_written_in_place(fs, obstacle):
     before = identity()
     fs.pipe("/d/f", b"new")
     act_as(fs, 0)
-    assert (identity(), fs.cat("/d/f"), fs.volume.listdir("/d")) == (before, b"new", ["f"])
+    assert (identity(), fs.cat("/d/f"), raw_listdir_sync(fs.volume, "/d")) == (before, b"new", ["f"])
 
 
 @pytest.mark.parametrize("fop", ["rename", "fsync", "fsetxattr", "fsetattr"])
@@ -271,7 +277,11 @@ def test_stack_that_lacks_a_step_of_the_replacement_is_written_in_place(open_fs,
     before = fs.info("/d/f")["mode"]
     store(fs, "/d/f", LARGE)
     assert fs.info("/d/f")["mode"] == before
-    assert (fs.cat("/d/f"), fs.volume.listxattr("/d/f"), fs.volume.listdir("/d")) == (LARGE, ["user.origin"], ["f"])
+    assert (fs.cat("/d/f"), fs.volume.listxattr("/d/f"), raw_listdir_sync(fs.volume, "/d")) == (
+        LARGE,
+        ["user.origin"],
+        ["f"],
+    )
 
 
 @pytest.mark.parametrize("code", [errno.EPERM, errno.EXDEV, errno.EINVAL, errno.ENOSYS])
@@ -280,7 +290,7 @@ def test_refused_rename_falls_back_to_a_write_in_place(open_fs, code, monkeypatc
     fs = open_fs(Trace("plugin", [memory_mirror()]))
     for data in (b"old", b"new"):
         fs.pipe("/f", data)
-    assert (fs.cat("/f"), fs.volume.listdir("/")) == (b"new", ["f"])
+    assert (fs.cat("/f"), raw_listdir_sync(fs.volume, "/")) == (b"new", ["f"])
 
 
 def test_xattr_that_a_plugin_gives_each_new_file_is_never_copied_to_another(open_fs, monkeypatch):
@@ -314,7 +324,7 @@ def test_refused_write_keeps_the_old_file(open_fs, monkeypatch):
     fs.volume.truncate("/f", 3)
     with pytest.raises(PermissionError):
         fs.pipe("/f", b"new")
-    assert (fs.cat("/f"), fs.volume.listdir("/")) == (bytes(3), ["f"])
+    assert (fs.cat("/f"), raw_listdir_sync(fs.volume, "/")) == (bytes(3), ["f"])
 
 
 @each_stack
@@ -340,12 +350,13 @@ def test_directory_and_fifo_are_never_replaced(fs):
     assert {each["name"]: each["type"] for each in fs.ls("/")} == {"/d": "directory", "/fifo": "other"}
 
 
-def test_open_writes_in_place(fs):
+def test_only_a_file_that_the_volume_itself_has_open_is_written_in_place(fs):
     fs.pipe("/f", b"old")
-    before = fs.info("/f")["ino"]
-    with fs.open("/f", "wb") as file:
-        file.write(b"new")
-    assert (fs.info("/f")["ino"], fs.cat("/f")) == (before, b"new")
+    with fs.open("/f") as reader:
+        fs.pipe("/f", b"new")
+        with fs.volume.open("/f") as file:
+            fs.pipe("/f", b"newer")
+            assert (reader.read(), file.read()) == (b"old", b"newer")
 
 
 # --- mode "create" ----------------------------------------------------------------------------------------------------
@@ -360,7 +371,7 @@ def test_create_loses_to_a_file_that_appears_after_the_last_check(open_fs, stack
     fs.pipe_file("/d/g", LARGE, mode="create")
 
     assert (fs.cat("/d/f"), fs.cat("/d/g"), fs.info("/d/g")["nlink"]) == (b"rival", LARGE, 1)
-    assert sorted(fs.volume.listdir("/d")) == ["f", "g"]
+    assert sorted(raw_listdir_sync(fs.volume, "/d")) == ["f", "g"]
 
 
 @pytest.mark.parametrize("data", [b"small", LARGE], ids=["small", "large"])
@@ -371,7 +382,7 @@ def test_create_refuses_any_existing_entry(fs, data):
     for path in ("/file", "/directory", "/dangling", "/"):
         with pytest.raises(FileExistsError):
             fs.pipe_file(path, data, mode="create")
-    assert sorted(fs.volume.listdir("/")) == ["dangling", "directory", "file"]
+    assert sorted(raw_listdir_sync(fs.volume, "/")) == ["dangling", "directory", "file"]
 
 
 def test_create_is_exclusive_without_hard_links(open_fs, monkeypatch):
@@ -398,15 +409,15 @@ def test_listings_and_copies_omit_temporary_files(fs, tmp_path):
 
 
 @pytest.mark.parametrize("in_transaction", [False, True], ids=["plain", "transaction"])
-@pytest.mark.parametrize(("path", "maxdepth"), [("/", None), ("/", 3), ("/*", None), ("/*", 3)])
-def test_recursive_removal_removes_temporary_files(fs, path, maxdepth, in_transaction):
-    for directory in ("/", "/d", "/d/e"):
+@pytest.mark.parametrize("path", ["/d", "/*"])
+def test_recursive_removal_removes_temporary_files(fs, path, in_transaction):
+    for directory in ("/d", "/d/e"):
         leave_temporary_file(fs, directory)
     with ExitStack() as stack:
         if in_transaction:
             stack.enter_context(fs.transaction)
-        fs.rm(path, recursive=True, maxdepth=maxdepth)
-    assert fs.volume.listdir("/") == []
+        fs.rm(path, recursive=True)
+    assert raw_listdir_sync(fs.volume, "/") == []
 
 
 def test_other_removals_leave_a_running_put_alone(fs):
@@ -415,4 +426,4 @@ def test_other_removals_leave_a_running_put_alone(fs):
     fs.rm("/d/*.tmp")
     with pytest.raises(OSError, match="unfinished writes") as caught, fs.transaction:
         fs.rmdir("/d")
-    assert (caught.value.errno, len(fs.volume.listdir("/d"))) == (errno.ENOTEMPTY, 1)
+    assert (caught.value.errno, len(raw_listdir_sync(fs.volume, "/d"))) == (errno.ENOTEMPTY, 1)

@@ -14,6 +14,7 @@ import attrs
 import pytest
 
 import volgraph
+from tests.support.listings import raw_listdir
 from tests.support.mirrors import memory_mirror, recommended_memory_mirror
 from tests.support.put_scenes import ACL, DAY, read
 from tests.support.rules import blame_mirror
@@ -63,7 +64,7 @@ async def stream(*pieces):
 
 async def names(vol):
     await anyio.wait_all_tasks_blocked()
-    return sorted(await vol.listdir("/"))
+    return sorted(await raw_listdir(vol, "/"))
 
 
 # --- sources ----------------------------------------------------------------------------------------------------------
@@ -76,7 +77,7 @@ async def test_put_replaces_file_and_returns_its_version(vol, name):
         second = await vol.put(name, b"")
         assert (await before.read(), before.version) == (b"old", first)
     assert await read(vol, name) == (b"", second)
-    assert await vol.listdir("/") == [name]
+    assert await raw_listdir(vol, "/") == [name]
 
 
 @pytest.mark.both_loops
@@ -107,7 +108,7 @@ async def test_other_data_is_a_type_error(scratch, data):
 async def test_stream_is_written_while_it_is_read(scratch):
     async def source():
         for sent in range(0, 4 << 20, 1 << 16):
-            (temporary,) = await scratch.listdir("/")
+            (temporary,) = await raw_listdir(scratch, "/")
             assert sent - (await scratch.stat(temporary)).st_size <= 1 << 20
             yield bytes(1 << 16)
 
@@ -400,7 +401,7 @@ async def test_small_file_gets_the_group_that_its_directory_passes_on(mirror):
     await mirror.chown("/d", 0, 77)
     await mirror.chmod("/d", 0o2777)
     await mirror.put("/d/f", b"data")
-    assert ((await mirror.stat("/d/f")).st_gid, await mirror.listdir("/d")) == (77, ["f"])
+    assert ((await mirror.stat("/d/f")).st_gid, await raw_listdir(mirror, "/d")) == (77, ["f"])
 
 
 async def test_small_file_keeps_a_mode_that_forbids_its_owner_to_read(mirror):
@@ -452,7 +453,7 @@ async def access_of(vol, path):
 @pytest.mark.parametrize("inherited", [False, True], ids=["own ACL", "default ACL"])
 async def test_permissions_are_kept_and_temporary_file_is_private(mirror, inherited):
     async def source():
-        (temporary,) = set(await mirror.listdir("/")) - {"f"}
+        (temporary,) = set(await raw_listdir(mirror, "/")) - {"f"}
         assert (await access_of(mirror, temporary))[0] == 0o400
         await mirror.chown("/f", 5, 6)
         yield b"secret"
@@ -502,7 +503,7 @@ async def test_put_works_where_attributes_cannot_be_set():
 
 async def test_temporary_name_has_not_the_extension_of_its_target(vol):
     async def source():
-        seen.extend(await vol.listdir("/"))
+        seen.extend(await raw_listdir(vol, "/"))
         yield b"rows"
 
     seen = []
@@ -566,6 +567,6 @@ async def test_scrub_removes_only_idle_temporary_files(vol):
         await vol.utime(path, (0, (await vol.stat(path)).st_mtime - age))
     await vol.utime(directory, (0, 0))
     await vol.heal()
-    assert set(await vol.listdir(directory)) == ages.keys()
+    assert set(await raw_listdir(vol, directory)) == ages.keys()
     assert (await vol.heal(verify=True)).clean
-    assert set(await vol.listdir(directory)) == ages.keys() - {idle}
+    assert set(await raw_listdir(vol, directory)) == ages.keys() - {idle}

@@ -10,6 +10,7 @@ from volgraph.graph import ROOT_GFID, Fd, Gfid, Loc, NewAttributes, fail, host
 from volgraph.vfs.file import File
 from volgraph.volume import Volume
 
+from ..in_place import write_in_place
 from .reference import SEEKS, Seen, sane, seen
 
 
@@ -164,7 +165,7 @@ class StackedDirectory:
     # --- files -------------------------------------------------------------------------------------------------------
 
     async def write_bytes(self, path: bytes, data: bytes) -> int:
-        return await self.volume.write_bytes(place(path), data)
+        return int(await write_in_place(self.volume, place(path), data))  # as the directory does
 
     async def read_bytes(self, path: bytes) -> bytes:
         return await self.volume.read_bytes(place(path))
