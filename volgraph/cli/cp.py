@@ -143,9 +143,10 @@ async def cp(args: argparse.Namespace) -> int:
     sources, target = [each for text in args.sources for each in _expanded(any_path(text))], any_path(args.target)
     if isinstance(target, str):
         _check_local_target(args, sources, target)
-    mirrors = [
-        each for source in sources if args.copy is not None for each in await _require_copy(args, source, target)
-    ]
+    mirrors: list[Healable] = []
+    if args.copy is not None:
+        for source in sources:
+            mirrors += await _require_copy(args, source, target)
     copies = argparse.Namespace(**{**vars(args), "top": args.copy})
     status, counts, began = 0, list[CopyCount](), time.monotonic()
     async with volumes(args) as volume_of, volumes(copies) as copy_of:

@@ -283,10 +283,10 @@ class Copy:
         try:
             await self.target.mkdir(item.there)
         except FileExistsError:
-            found = await self.target.stat(item.there, item.follows)
-            if not mode_bits.S_ISDIR(found.st_mode):
+            old = await self.target.stat(item.there, item.follows)
+            if not mode_bits.S_ISDIR(old.st_mode):
                 raise
-            if identity_of(found) == self._top:  # as in `cp -r d/. .` with a `d/d`: it would overwrite unread files
+            if identity_of(old) == self._top:  # as in `cp -r d/. .` with a `d/d`: it would overwrite unread files
                 raise self._itself(item) from None
         except BaseException as error:
             if not isinstance(error, Exception):  # after a cancellation, the directory may exist

@@ -20,6 +20,7 @@ NOT_PORTABLE = (
     "volgraph/cli/demo/gluster.py",
     "volgraph/cli/init_import.py",
     "volgraph/cli/init_local.py",
+    "volgraph/copy/replacement.py",
     "volgraph/daemon/reloads.py",
     "volgraph/fuse/",
     "volgraph/sharing/",

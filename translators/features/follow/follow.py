@@ -70,14 +70,6 @@ def _endpoint(value: str) -> str:
     return value.rstrip("/")
 
 
-def _retention(value: str) -> float:
-    """Require a unit. A number of days that is taken for seconds would erase the history."""
-    seconds: float = kinds.duration(0).read(value)
-    if seconds and value[-1].isdigit():
-        raise ValueError(f"'{value}' has no unit: write {value}d for days, {value}h for hours or {value}s for seconds")
-    return seconds
-
-
 @attrs.define(eq=False)
 class Follow(Translator, HoldsSecrets, Placed, Extractable):
     """Keep a one-way, asynchronous copy of the volume on another server or in a bucket. No caller waits for it.
@@ -130,7 +122,7 @@ class Follow(Translator, HoldsSecrets, Placed, Extractable):
     passphrase_file: Converted[str | None] = option(kinds.path, default=None, help="like `key-file`, with a passphrase")
     delay: Converted[float] = option(kinds.duration(0), default=5.0, help="the time from a change until it is sent")
     keep: Converted[float] = option(
-        attrs.evolve(kinds.duration(0), read=_retention),
+        kinds.retention(0),
         default=7 * 86400.0,
         help="how long replaced and deleted files stay on the target, with a unit; 0: not at all",
     )
