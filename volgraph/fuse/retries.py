@@ -66,10 +66,10 @@ class Retries:
         for thread in list(self._by_thread):
             self.end(thread)
 
-    async def look_up(self, caller: Caller, parent: Node, name: bytes, find: Callable[[], Awaitable[Iatt]]) -> Iatt:
-        """Return the result of `find`, and pin it. Only a further replacement of the object causes a further try."""
+    async def look_up(self, caller: Caller, parent: Node, name: bytes, fetch: Callable[[], Awaitable[Iatt]]) -> Iatt:
+        """Return the result of `fetch`, and pin it. Only a further replacement of the object causes a further try."""
         missed = NULL_GFID
-        while (iatt := await find()) is not NO_OBJECT and iatt.gfid != missed:
+        while (iatt := await fetch()) is not NO_OBJECT and iatt.gfid != missed:
             try:
                 await self._pin(caller, parent, name, iatt)
                 break

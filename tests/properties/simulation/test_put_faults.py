@@ -26,7 +26,7 @@ from tests.support.put_scenes import (
 )
 from volgraph import nothing_changed, testing
 from volgraph.graph import Features
-from volgraph.translators import Memory, Unify
+from volgraph.translators import Memory, Trash, Unify
 from volgraph.vfs.put import Upload
 
 STACKS = {
@@ -71,7 +71,7 @@ def test_trash_keeps_every_version_of_competing_writers(seed):
             for _ in range(5):
                 assert await append(vol, b"x") in ("stored", "conflict")
 
-        async with scene(under_trash) as made:
+        async with scene(lambda children: Trash("trash", [recommended(children)], copy_interval=0)) as made:
             async with anyio.create_task_group() as group:
                 for vol in (made.one, made.two) * 2:
                     group.start_soon(writer, vol)
