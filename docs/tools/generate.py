@@ -93,8 +93,8 @@ EXIT_CONDITIONS = {
         "`--help` was given (otherwise it runs until a signal)",
         "the path cannot be watched, or the output is closed",
     ),
-    "mount": ("the volume was unmounted, or with `--background` is mounted", "it could not be mounted"),
-    "unmount": ("the volume was unmounted", "it is in use, or `DIR` is not a volgraph mount"),
+    "mount": ("the volume was unmounted, or with `--background` is mounted", "it could not be mounted or synced"),
+    "unmount": ("the volume was unmounted", "it is in use, its last sync failed, or `DIR` is not a volgraph mount"),
     "serve": ("SIGTERM or SIGINT stopped the running server", "it could not start"),
     "keep": ("SIGTERM, SIGINT or `--until-idle` stopped it", "it could not start"),
     "status": (

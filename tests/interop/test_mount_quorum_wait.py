@@ -55,6 +55,19 @@ def wait_for_outage(mount, number=1):
     wait_until(lambda: (mount.workdir / "log").read_text().count("calls wait") >= number)
 
 
+@pytest.mark.parametrize("stops", [False, True])
+def test_unmount_and_mount_report_whether_the_changes_were_synced(tmp_path, stops):
+    with deployed(tmp_path, "recommended") as (servers, mount):
+        (mount.path / "f").write_text("data")
+        if stops:
+            servers.stop(signal.SIGKILL)
+        done = volgraph("unmount", mount.path)
+
+        assert (done.returncode, mount.process.wait(HANG_SECONDS)) == (stops, stops)
+        assert ("may not be on disk" in done.stderr, "Traceback" in mount.log) == (stops, False)
+        assert os.listdir(mount.path) == []
+
+
 WRITER = """
 import itertools, os, select, sys
 
@@ -103,7 +116,7 @@ def test_signals_status_and_shutdown_do_not_wait(tmp_path, end):
             killed.terminate()
             assert killed.wait(HANG_SECONDS) == -signal.SIGTERM
         if end == "unmount":
-            assert volgraph("unmount", mount.path).returncode == 0
+            assert volgraph("unmount", mount.path).returncode == 1  # the new owner cannot be synced
         else:
             with subprocess.Popen(["mkdir", mount.path / "waiting"], stderr=subprocess.DEVNULL) as waiting:
                 assert "down" in volgraph("status", mount.path).stdout

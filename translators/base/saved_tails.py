@@ -46,7 +46,7 @@ _PREAMBLE = struct.Struct(">4sQ")
 
 
 class Record(NamedTuple):
-    index: int
+    block: int
     """The number of the block."""
     data: bytes
     """The plain bytes at its start."""

@@ -101,6 +101,8 @@ class _TearsLastWrite(random.Random):
 
 
 def _detects_damage(node: BlockTransform) -> bool:
+    if node.authenticated:  # a cipher has no key to try until it stores a file
+        return True
     header = node.new_header()
     stored = node.encode(header, 0, DIGITS)
     for at in range(len(stored)):
