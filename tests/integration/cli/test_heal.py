@@ -379,6 +379,7 @@ def test_forget_refuses_the_only_replica_with_files(run: Runner, tmp_path: Path)
 def test_forget_lists_incomplete_files_and_requires_anyway(run: Runner, tmp_path: Path) -> None:
     """A full disk holds only part of a file, like a disk whose heal was interrupted."""
     put(tmp_path, {"text": "first", "longer": "the second"})
+    (tmp_path / "text").chmod(0o1644)  # so that its copy is overwritten in place
     for name in ("whole", "part"):
         assert run("cp", "text", f"m.vol:/{name}")[0] == 0
     spec = (tmp_path / "m.vol").read_text()

@@ -19,6 +19,7 @@ OLD, NEW = b"old " * 10_000_000, b"new " * 10_000_000
 
 def test_short_lived_clients_leave_no_half_healed_file(tmp_path: Path, a: Path, b: Path) -> None:
     (tmp_path / "film").write_bytes(OLD)
+    (tmp_path / "film").chmod(0o1644)  # so that its copy is overwritten in place
     (tmp_path / "m.vol").write_text(mirror_volfile(a, b))
     assert command("cp", "film", "m.vol:/", cwd=tmp_path).returncode == 0
     with unmounted(b):
