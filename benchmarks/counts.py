@@ -29,6 +29,7 @@ from volgraph.cli.deploy.plan import QUORUM_WAIT_SECONDS
 from volgraph.graph import Buffer
 from volgraph.graph.net.base import Connection
 from volgraph.testing import SimNetwork, simulated
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Posix, Server
 from volgraph.translators.protocol.wire import rpc
 from volgraph.translators.protocol.wire.xdr import Reader, Records
@@ -187,6 +188,10 @@ async def overwrite(volume: Volume, number: int) -> None:
     await volume.write_bytes(f"{DATA}/{number}", BLOCK)
 
 
+async def overwrite_in_place(volume: Volume, number: int) -> None:
+    await write_in_place(volume, f"{DATA}/{number}", BLOCK)
+
+
 async def unlink(volume: Volume, number: int) -> None:
     await volume.unlink(f"{DATA}/{number}")
 
@@ -313,7 +318,8 @@ WORKLOADS: dict[str, tuple[Workload, Counts]] = {
     "read_bytes": (repeated(read), Counts(1.1, 3.3, 0)),
     "write_bytes, new": (repeated(create), Counts(2.2, 6.6, 0.1)),
     "write_bytes, new, after a pause": (repeated(create, calls=4, pause=SETTLE_SECONDS), Counts(3.1, 13, 0.3)),
-    "write_bytes, existing": (repeated(overwrite), Counts(6.2, 22, 0.1)),
+    "write_bytes, existing": (repeated(overwrite), Counts(9.3, 43, 1.1)),
+    "overwrite in place": (repeated(overwrite_in_place), Counts(6.2, 22, 0.1)),
     "unlink": (repeated(unlink), Counts(2.2, 10.5, 0.1)),
     "write and replace": (repeated(replace), Counts(4.2, 17, 0.1)),
     "durable replace": (repeated(replace_durably), Counts(10.5, 45, 3.3)),
@@ -328,7 +334,8 @@ WORKLOADS: dict[str, tuple[Workload, Counts]] = {
     "stat, 16 callers": (repeated(stat, 16), Counts(0.1, 1, 0)),
     "read_bytes, 16 callers": (repeated(read, 16), Counts(0.1, 3.3, 0)),
     "write_bytes, new, 16 callers": (repeated(create, 16), Counts(0.25, 6.6, 0.1)),
-    "write_bytes, existing, 16 callers": (repeated(overwrite, 16), Counts(0.45, 22, 0.1)),
+    "write_bytes, existing, 16 callers": (repeated(overwrite, 16), Counts(0.7, 42, 1.1)),
+    "overwrite in place, 16 callers": (repeated(overwrite_in_place, 16), Counts(0.45, 22, 0.1)),
     "unlink, 16 callers": (repeated(unlink, 16), Counts(0.25, 10.5, 0.1)),
     "write and replace, 16 callers": (repeated(replace, 16), Counts(0.4, 17, 0.1)),
     "put, 16 callers": (repeated(put, 16), Counts(0.8, 40, 1.8)),

@@ -14,6 +14,7 @@ from tests.support.gluster.trees import fill_shallow, in_child, local_snapshot
 from tests.support.scenarios.brick_contents import contents, pending_heals, without_links
 from tests.support.waiting import wait_until
 from volgraph.command import main
+from volgraph.testing.in_place import write_in_place
 
 pytestmark = pytest.mark.usefixtures("on_tmpfs")
 
@@ -78,7 +79,7 @@ def test_killed_data_or_arbiter_brick_is_healed(cluster: Cluster, healer: str, k
             if number == 10:
                 volume.kill_brick(killed)
         for number in range(5):
-            vol.write_bytes(f"/d/{number}", b"changed")
+            write_in_place(vol, f"/d/{number}", b"changed")
         vol.rename("/d/7", "/d/moved")
         vol.unlink("/d/8")
         vol.chmod("/d/9", 0o600)
@@ -100,7 +101,7 @@ def test_stale_data_is_refused_when_only_arbiter_blames_it(cluster: Cluster) -> 
     with volgraph.open_sync(volume.url) as vol:
         vol.write_bytes("/f", b"old")
         volume.kill_brick(0)
-        vol.write_bytes("/f", b"newer")
+        write_in_place(vol, "/f", b"newer")
     cluster.gluster("volume", "start", volume.name, "force")
     wait_until(lambda: len(volume.pids()) == 3, "the brick is back")
     volume.kill_brick(1)

@@ -16,6 +16,7 @@ from tests.support.forked.process import forked_command
 from tests.support.storage.bricks import running
 from tests.support.storage.file_systems import file_system, mounted
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Translator, fail
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Cipher, Posix
 
 pytestmark = [pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root"), pytest.mark.usefixtures("on_tmpfs")]
@@ -159,7 +160,7 @@ def test_changelog_fits_alongside_largest_accepted_xattrs(metadata: str) -> None
             vol.setxattr("/f", "user.more", bytes(200))
         assert caught.value.errno == errno.E2BIG
     with offline("b"), volgraph.open_sync(spec) as vol:
-        vol.write_bytes("/f", b"newer")
+        write_in_place(vol, "/f", b"newer")
         vol.chmod("/f", 0o600)
         vol.rename("/f", "/d/f")
     with volgraph.open_sync(spec) as vol:
@@ -243,7 +244,7 @@ def test_brick_in_overlay_lower_layer_is_read_only(kind: str, metadata: str) -> 
         for _ in range(2):  # the first start copies up some directories
             with volgraph.open_sync(Posix("a", directory=os.path.abspath("merged/a"))) as vol:
                 with pytest.raises(OSError) as caught:
-                    vol.write_bytes("/f", b"newer")
+                    write_in_place(vol, "/f", b"newer")
                 assert caught.value.errno == errno.EROFS
                 assert "lower layer" in str(caught.value)
                 assert vol.read_bytes("/f") == b"old"
@@ -255,12 +256,12 @@ def test_mirror_in_overlay_lower_layer_suggests_working_remedy() -> None:
             vol.write_bytes("/f", b"old")
         mount_overlay(stack)
         with pytest.raises(OSError, match="lower layer"), volgraph.open_sync("merged/v.vol") as vol:
-            vol.write_bytes("/f", b"newer")
+            write_in_place(vol, "/f", b"newer")
         assert "cp -a" in command("status", "merged/v.vol")[1]
         subprocess.run(["cp", "-a", "merged", "copy"], check=True)
     with volgraph.open_sync("copy/v.vol") as vol:
         assert vol.read_bytes("/f") == b"old"
-        vol.write_bytes("/f", b"newer")
+        write_in_place(vol, "/f", b"newer")
     assert Path("copy/b/f").read_bytes() == b"newer"
 
 
@@ -277,7 +278,7 @@ def test_supported_overlay_layouts_keep_their_writes(lower: str) -> None:
         mount_overlay(stack, "on" if lower == "indexed bricks" else "off")
         for contents in (b"newer", b"newest"):
             with volgraph.open_sync("merged/v.vol") as vol:
-                vol.write_bytes("/f", contents)
+                write_in_place(vol, "/f", contents)
                 assert vol.heal(verify=True).clean
             assert Path("merged/a/f").read_bytes() == Path("merged/b/f").read_bytes() == contents
 

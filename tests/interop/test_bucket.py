@@ -18,6 +18,7 @@ from tests.support.small_s3 import BUCKET, KEY_ID, SECRET
 from tests.support.waiting import wait_until
 from volgraph.admin.offsite import extract
 from volgraph.graph import Graph
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Follow, Memory
 from volgraph.translators.common.encryption import new_key_file
 from volgraph.translators.features.follow.bucket import CHECKSUMS, PART_BYTES, Stores
@@ -114,7 +115,7 @@ async def test_file_changed_during_upload_keeps_previous_offsite_version(server,
     async with opened(server, prefix) as volume:
         await volume.write_bytes("/f", b"old")
         await heal(volume)
-        await volume.write_bytes("/f", bytes(4 * PART_BYTES))
+        await write_in_place(volume, "/f", bytes(4 * PART_BYTES))
 
         async def change_midway():
             while not (progress := volume.status().progress) or progress.bytes < 2 * PART_BYTES:

@@ -24,6 +24,7 @@ from tests.support.paths import ROOT
 from tests.support.waiting import wait_until
 from volgraph.command import main
 from volgraph.graph import ROOT_GFID, Gfid
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr
 from volgraph.translators.cluster.afr.default.heal.daemon import HealDaemon
 from volgraph.volspec import parse
@@ -108,7 +109,7 @@ def test_brick_killed_during_writes_is_healed_by_either_healer(cluster: Cluster,
             if number == 15:
                 volume.kill_brick(1)
         for number in range(10):
-            vol.write_bytes(f"/d/{number}", b"changed")
+            write_in_place(vol, f"/d/{number}", b"changed")
         vol.rename("/d/10", "/d/moved")
         vol.unlink("/d/11")
         vol.symlink("12", "/d/link")
@@ -140,7 +141,7 @@ def test_heal_picks_up_files_blamed_after_it_started(cluster: Cluster, monkeypat
     with volgraph.open_sync(volume.url) as vol:
         vol.write_bytes("/f", b"old")
         volume.kill_brick(1)
-        vol.write_bytes("/f", b"new")
+        write_in_place(vol, "/f", b"new")
     volume.start()
 
     async def only_the_root(*_: object) -> set[Gfid]:
@@ -191,7 +192,7 @@ def test_pair_needs_both_bricks_until_the_volume_sets_a_quorum_type(
     volume.set(cluster_quorum_type=quorum_type)
     with volgraph.open_sync(volume.url) as vol:
         assert vol.read_bytes("/f") == b"old"
-        vol.write_bytes("/f", b"new")
+        write_in_place(vol, "/f", b"new")
     volume.start()
     with mounted(volume) as mount:
         assert (mount.path / "f").read_bytes() == b"new"
@@ -384,7 +385,7 @@ def test_volume_opens_with_every_glusterd_option_group(photos: Volume) -> None:
         gluster("volume", "quota", photos.name, "enable")
         with volgraph.open_sync(photos.url) as vol:
             vol.write_bytes("/quota", b"x")
-            before.write_bytes("/quota", b"yy")
+            write_in_place(before, "/quota", b"yy")
             assert vol.read_bytes("/quota") == b"yy"
         gluster("volume", "quota", photos.name, "disable")
 
@@ -478,7 +479,7 @@ def test_local_replica_is_healed_from_single_brick_volume(cluster: Cluster, tmp_
         vol.write_bytes("/removed", b"old")
     (tmp_path / "local").rename(tmp_path / "away")
     with volgraph.open_sync(spec) as vol:
-        vol.write_bytes("/changed", b"new")
+        write_in_place(vol, "/changed", b"new")
         vol.unlink("/removed")
     (tmp_path / "away").rename(tmp_path / "local")
 
@@ -495,7 +496,7 @@ def test_pending_heals_survive_cluster_migration_to_another_brick(cluster: Clust
         vol.write_bytes("/changed", b"old")
     (tmp_path / "local").rename(tmp_path / "away")
     with volgraph.open_sync(spec) as vol:
-        vol.write_bytes("/changed", b"new")
+        write_in_place(vol, "/changed", b"new")
         vol.write_bytes("/made", b"new")
     (tmp_path / "away").rename(tmp_path / "local")
     old, new = (

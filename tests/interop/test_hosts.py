@@ -26,6 +26,7 @@ from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import State
 from volgraph.sharing.control_socket import ControlSockets
 from volgraph.sharing.rpc import ask
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Client, Posix
 from volgraph.translators.cluster.afr.mirror.membership import generations
 
@@ -205,7 +206,7 @@ async def test_mirror_with_server_stays_available_while_local_disk_is_frozen(sta
         await vol.write_bytes("f", b"old")
         await heal_until_healthy(vol)
         with frozen("disk"):
-            await vol.write_bytes("f", b"new")
+            await write_in_place(vol, "f", b"new")
             await vol.write_bytes("g", b"more")
             await wait_for_state(near, State.DOWN)
             assert await vol.read_bytes("f") == b"new"
@@ -249,6 +250,6 @@ async def test_reload_leaves_frozen_disk_offline_until_it_thaws(stack):
             await vol.write_bytes("f", b"old")
             await wait_for_state(vol.graph.node("a"), State.DOWN)
             await vol.reconfigure(new)
-            await vol.write_bytes("f", b"new")
+            await write_in_place(vol, "f", b"new")
         await heal_until_healthy(vol)
     assert contents("disk/a") == contents("b") == {"f": b"new"}

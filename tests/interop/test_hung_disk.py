@@ -21,6 +21,7 @@ from tests.support.gluster.real_gluster import Brick, Gluster
 from tests.support.gluster.volfiles import client_volume
 from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import State
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Posix
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("on_tmpfs")]
@@ -126,7 +127,7 @@ async def test_mirror_starts_and_stops_while_one_file_system_hangs(remote: Remot
     with remote.stopped(), anyio.fail_after(HANG_SECONDS):
         async with volgraph.open(mirror_over(remote, tmp_path), wait=NEVER) as volume:
             assert volume.graph.node("far").state is State.DOWN
-            await volume.write_bytes("/f", b"new")
+            await write_in_place(volume, "/f", b"new")
     for thread in threading.enumerate():  # the hung threads resume and release the brick
         if thread.name.startswith("volgraph-pool"):
             await anyio.to_thread.run_sync(thread.join, HANG_SECONDS)

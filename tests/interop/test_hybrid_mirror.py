@@ -14,6 +14,7 @@ from tests.support.cases import nightly
 from tests.support.gluster.cluster_volumes import mirrored_with_a_directory
 from tests.support.gluster.glusterd import Cluster, Volume
 from volgraph.command import main
+from volgraph.testing.in_place import write_in_place
 
 pytestmark = pytest.mark.usefixtures("on_tmpfs")
 
@@ -92,7 +93,7 @@ def test_recreating_lost_file_preserves_local_version(hybrid: Hybrid, by: str) -
     name = hybrid.on_second_brick()[0]
     hybrid.lose_second_brick()
     with hybrid.without_local_disk() if by == "the mirror" else volgraph.open_sync(hybrid.volume.url) as vol:
-        vol.write_bytes(name, b"new")
+        write_in_place(vol, name, b"new")
 
     for _ in range(2):
         main(["scrub", hybrid.spec])
@@ -140,7 +141,7 @@ def test_direct_cluster_edit_survives_conflicting_offline_mirror_write(hybrid: H
     for brick in (0, 1):
         hybrid.volume.kill_brick(brick)
     with volgraph.open_sync(hybrid.spec) as vol:
-        vol.write_bytes("/f1", b"by the mirror")
+        write_in_place(vol, "/f1", b"by the mirror")
     hybrid.volume.start()
 
     main(["heal", hybrid.spec])

@@ -20,6 +20,7 @@ from volgraph.fuse.channel import Device
 from volgraph.fuse.inodes import Nodes
 from volgraph.fuse.mount import Invalidator
 from volgraph.sync.volume import VolumeSync
+from volgraph.testing.in_place import write_in_place
 
 OBSERVE_SECONDS = 1.0
 """How long to watch for an event that must not happen. A slow machine cannot make it happen."""
@@ -68,7 +69,7 @@ def new_contents_are_read(volume: VolumeSync, directory: Path, is_planted: bool)
     volume.write_bytes("/f", b"old")
     with (directory / "f").open("rb", buffering=0) as file:
         assert file.read() == b"old"
-        volume.write_bytes("/f", b"new")
+        write_in_place(volume, "/f", b"new")
         return happens(lambda: os.pread(file.fileno(), 9, 0) == b"new", expected=not is_planted)
 
 

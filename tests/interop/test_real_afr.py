@@ -26,6 +26,7 @@ from tests.support.scenarios.serving import ServerProcess
 from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph.graph import ROOT_LOC, Call, State, XattropKind
 from volgraph.graph.xdata import MISSED_KEY
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Client
 from volgraph.translators.cluster.afr.mirror.changelog import Field, Kind, packed
 from volgraph.translators.common.missed_changes import UNKNOWN, MissedChange, pack, replica_tag
@@ -289,7 +290,7 @@ async def test_glustershd_preserves_record_of_conflict_copies(gluster: Gluster, 
             await volume.graph.top.rest()
             pair.bricks[lost].kill()
             await wait_for_child(volume, lost, State.DOWN)
-            await volume.write_bytes("/x", b"without %d" % lost)
+            await write_in_place(volume, "/x", b"without %d" % lost)
             pair.bricks[lost].start()
             await wait_for_child(volume, lost, State.UP)
         await volume.heal(resolve="source=mirror-client-0")
@@ -310,7 +311,7 @@ async def test_gfid_conflict_persists_across_repeated_heals(pair: Pair) -> None:
     """A GlusterFS brick can index a name only as changed, which must not make the other replica's file look stale."""
     for number, text in enumerate((b"first", b"other")):
         async with volgraph.open(_client(number, *pair.remotes[number])) as alone:
-            await alone.write_bytes("/both", text)
+            await write_in_place(alone, "/both", text)
     async with volgraph.open(our_afr(pair.remotes, heals=False)) as volume:
         for _ in range(3):
             assert (await volume.heal(verify=True)).split_brain
@@ -321,7 +322,7 @@ async def test_name_journaled_on_both_bricks_loses_neither_file(pair: Pair) -> N
     """The records do not identify the previous object. Either file may be the old one, but not both."""
     for number, text in enumerate((b"first", b"other")):
         async with volgraph.open(_client(number, *pair.remotes[number])) as alone:
-            await alone.write_bytes("/both", text)
+            await write_in_place(alone, "/both", text)
             key = f"trusted.afr.mirror-client-{1 - number}"
             listing = Call(pid=-6, xdata={MISSED_KEY: pack([MissedChange(b"both", replica_tag(key), UNKNOWN)])})
             await alone.graph.top.xattrop(listing, ROOT_LOC, XattropKind.ADD_ARRAY, {key: packed(Kind.ENTRY, 1)})

@@ -10,6 +10,7 @@ import volgraph
 from tests.support.scenarios.disk_mirrors import common_files
 from tests.support.waiting import wait_until
 from volgraph.command import main
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr
 
 pytestmark = pytest.mark.usefixtures("on_tmpfs")
@@ -46,7 +47,7 @@ def test_changes_on_empty_replacement_brick_destroy_no_old_data(cluster):
         vol.mkdir("tried")
         vol.rmdir("tried")
         for path in ("log", "photos/same"):
-            vol.write_bytes(path, b"new")
+            write_in_place(vol, path, b"new")
     volume.start()
     with volgraph.open_sync(volume.url) as vol:
         wait_for_all(vol)
@@ -62,7 +63,7 @@ def test_replica_blamed_by_arbiter_needs_explicit_resolution(cluster):
         wait_for_all(vol)
         vol.write_bytes("/f", b"old")
         volume.kill_brick(0)
-        vol.write_bytes("/f", b"newer")
+        write_in_place(vol, "/f", b"newer")
     volume.start()
     replace(volume, 1)
     with volgraph.open_sync(volume.url) as vol:

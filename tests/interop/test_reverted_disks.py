@@ -16,6 +16,7 @@ from tests.support.storage.file_systems import file_system, mounted
 from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import State
 from volgraph.graph.runtime.syscalls import Disk, syncfs
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Client, Posix
 from volgraph.translators.cluster.afr.mirror.membership import generations
 
@@ -128,7 +129,7 @@ async def test_btrfs_that_went_read_only_is_healed_after_a_remount(stack, monkey
     with suppress(OSError):  # the disk fails the last sync
         async with opening() as vol:
             for name in OLD:
-                await vol.write_bytes(name, b"new")
+                await write_in_place(vol, name, b"new")
             await vol.graph.top.rest()
             run("mount", "-o", f"remount,size={os.stat('backing/disk.img').st_blocks * 512}", "backing")
             run("sync", "-f", "backing/disk", check=False)

@@ -15,6 +15,7 @@ from tests.support.cluster.strict_healing import StrictVolume
 from tests.support.storage.file_systems import file_system, mounted
 from volgraph.graph import Call, Gfid, Loc
 from volgraph.testing import FaultInjector
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Posix
 from volgraph.translators.cluster.afr.strict import copying
 from volgraph.translators.storage.posix.disk.recovery import sweep
@@ -80,7 +81,7 @@ async def test_directory_with_a_foreign_entry_heals_and_stays_usable(kind, brick
             for change in s.vol.rmdir, s.vol.unlink, s.vol.mkdir:
                 with pytest.raises(OSError):
                     await change("/.snapshots")
-                await s.vol.write_bytes("/newer", b"newer")
+                await write_in_place(s.vol, "/newer", b"newer")
             await cut(s, "")
 
             assert (await s.vol.heal(verify=True)).clean
@@ -171,7 +172,7 @@ async def test_subvolumes_in_place_of_a_directory_do_not_outvote_its_last_copy()
     with unusable("subvolume", "ab", "d"):
         async with volume() as s:
             assert not (await s.vol.heal(verify=True)).clean
-            await s.vol.write_bytes("/other", b"other")
+            await write_in_place(s.vol, "/other", b"other")
     assert Path("c/d/f").read_bytes() == b"data"
 
 

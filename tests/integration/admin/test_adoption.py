@@ -17,6 +17,7 @@ from tests.support.cluster.unify_bench import Disks, FaultPlan, FaultyBrick
 from tests.support.commands import command
 from tests.support.status import commands, findings, status
 from tests.support.trash import snapshot
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Memory, Posix, Unify
 from volgraph.translators.cluster.access import Access
 from volgraph.translators.cluster.unify.maintenance.fsck import ConsistencyCheck
@@ -291,7 +292,7 @@ async def test_interrupted_adoption_is_reported_and_resumes_with_same_permission
         disks, plan = Disks.blank(2), FaultPlan(fop, "die", armed=False)
         async with volgraph.open(Memory("m", store=disks.children[1])) as vol:
             await vol.mkdir("/d")
-            await vol.write_bytes("/d/f", b"x")
+            await write_in_place(vol, "/d/f", b"x")
             for path in ("/", "/d", "/d/f"):
                 await vol.setxattr(path, ACCESS, SHARED)
             before = await snapshot(vol)
@@ -349,7 +350,7 @@ async def test_clients_and_checks_work_while_the_backlog_is_replayed():
 
         async def use(number):
             assert await vol.read_text(f"/d/{number}") == str(number)
-            await vol.write_text(f"/{number}", "new")
+            await write_in_place(vol, f"/{number}", b"new")
             await vol.write_text(f"/d/new{number}", "new")
             await (vol.unlink(f"/d/{number}") if number % 3 else vol.rename(f"/d/{number}", f"/kept{number}"))
 

@@ -14,6 +14,7 @@ from tests.support.mirror_kinds import MirrorKind, on_both_kinds
 from tests.support.rules import blame_mirror
 from tests.support.waiting import HANG_SECONDS, until
 from volgraph.graph import Graph, State
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Memory, Posix
 from volgraph.translators.storage.posix.disk import health
 
@@ -35,7 +36,7 @@ async def test_each_replica_state_change_logs_one_line(caplog: pytest.LogCapture
             for _ in range(2):
                 b.go_down()
                 b.go_down()
-                await vol.write_bytes("/f", b"x")
+                await write_in_place(vol, "/f", b"x")
                 b.come_up()
     assert caplog.messages == ["mirror: replica b went offline: switched off", "mirror: replica b is back online"] * 2
 
@@ -147,7 +148,7 @@ async def test_client_never_falls_back_from_newer_to_stale_disk(tmp_path, writte
         await vol.fsync("/")
         await take_offline(earlier[1])
         if written:
-            await vol.write_bytes("/f", b"second")
+            await write_in_place(vol, "/f", b"second")
     a, b = disks()
     async with volgraph.open(blame_mirror("mirror", [a, b])) as vol:
         seen = await vol.read_bytes("/f")

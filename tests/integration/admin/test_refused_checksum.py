@@ -8,6 +8,7 @@ import pytest
 import volgraph
 from tests.support.mirror_kinds import on_both_kinds
 from volgraph.testing import OK, FaultInjector, failing
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Memory, Posix
 from volgraph.translators.base import Files
 
@@ -48,7 +49,7 @@ async def test_heal_updates_replica_that_refuses_rchecksum(mirror_kind):
     async with volgraph.open(mirror) as vol:
         await vol.write_bytes("/file", b"old")
         stale.go_down()
-        await vol.write_bytes("/file", b"new")
+        await write_in_place(vol, "/file", b"new")
         stale.come_up()
 
         assert (await vol.heal()).clean

@@ -19,6 +19,7 @@ from tests.support.status import printed_commands
 from volgraph.admin import admin_of
 from volgraph.command import main
 from volgraph.graph import ROOT_GFID, Call, Loc
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators.cluster.afr.default.heal import conflict_copies
 
 
@@ -32,9 +33,9 @@ def write_blame_pair(directory):
 def spec(tmp_path):
     spec = write_blame_pair(tmp_path)
     with volgraph.open_sync(spec) as vol:
-        vol.write_bytes("/file", b"start")
+        write_in_place(vol, "/file", b"start")
         vol.makedirs("/table/part")
-        vol.write_bytes("/table/part/0", b"start")
+        write_in_place(vol, "/table/part/0", b"start")
         vol.write_bytes("/table/1", b"start")
     return spec
 
@@ -64,7 +65,7 @@ def replace_file(vol, day):
 
 
 def write_file(vol, day):
-    vol.write_bytes("/file", day)
+    write_in_place(vol, "/file", day)
 
 
 def replace_table(vol, day):
@@ -74,7 +75,7 @@ def replace_table(vol, day):
 
 
 def write_part(vol, day):
-    vol.write_bytes("/table/part/0", day)
+    write_in_place(vol, "/table/part/0", day)
 
 
 def add_part(vol, day):
@@ -244,10 +245,10 @@ def test_printed_resolve_commands_work_for_nested_conflicts(spec, alone, capsys)
         vol.mkdir("/notes")
         vol.write_bytes("/notes/one", b"start")
     with alone("a") as vol:
-        vol.write_bytes("/notes/one", b"monday")
+        write_in_place(vol, "/notes/one", b"monday")
         replace_table(vol, b"monday")
     with alone("b") as vol:
-        vol.write_bytes("/notes/one", b"tuesday")
+        write_in_place(vol, "/notes/one", b"tuesday")
         vol.rename("/notes", "/table/notes")
     main(["heal", spec])
     commands = re.findall(r"volgraph (resolve .* source=a)", capsys.readouterr().out)
@@ -293,7 +294,7 @@ def test_resolve_affects_only_the_given_path(spec, alone, capsys, first):
         vol.write_bytes("/log", b"start")
     for disk, day in (("a", b"monday"), ("b", b"tuesday")):
         with alone(disk) as vol:
-            vol.write_bytes("/log", day)
+            write_in_place(vol, "/log", day)
             replace_file(vol, day)
             replace_table(vol, day)
 
@@ -351,7 +352,7 @@ class TestMirrorBelowUnify:
             file.write("volume names\n type storage/posix\n option directory names\nend-volume\n")
             file.write("volume pool\n type cluster/unify\n option namespace names\n subvolumes mirror\nend-volume\n")
         with volgraph.open_sync(spec) as vol:
-            vol.write_bytes("/file", b"start")
+            write_in_place(vol, "/file", b"start")
             vol.mkdir("/table")
         return spec
 

@@ -11,6 +11,7 @@ import volgraph
 from tests.support.cluster.mode_specs import local_spec
 from tests.support.commands import command
 from tests.support.rules import BLAME_PAIR
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators.cluster.afr.mirror.membership import monitor
 
 
@@ -57,9 +58,9 @@ async def test_reload_that_renames_the_mirror_remembers_the_stale_replica(tmp_pa
     spec = local_spec(tmp_path, False, "ab", "old", BLAME_PAIR)
     text = Path(spec).read_text().replace("subvolumes a b", "subvolumes b a").replace("volume old", "volume new")
     async with volgraph.open(spec, reloadable=True) as vol:
-        await vol.write_bytes("/file", b"stale")
+        await write_in_place(vol, "/file", b"stale")
         await vol.admin.eject("b")
-        await vol.write_bytes("/file", b"fresh")
+        await write_in_place(vol, "/file", b"fresh")
         with pytest.raises(OSError, check=lambda error: error.errno == errno.ENOTCONN):
             await vol.reconfigure(text.replace(str(tmp_path / "a"), str(tmp_path / "typo")))
         await vol.reconfigure(text)

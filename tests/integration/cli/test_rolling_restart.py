@@ -23,6 +23,7 @@ from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph.cli import heal_wait
 from volgraph.cli.demo.mirror import differences
 from volgraph.cli.heal_wait import HealthWait
+from volgraph.testing.in_place import write_in_place
 
 NO_HEALER = {"self-heal-daemon": "off"}
 
@@ -148,7 +149,7 @@ def writing(vol, pause):
         with vol.open("/log", "a") as log, log.lock():
             while not done.wait(pause):
                 log.write(record := b"%d\n" % len(records))
-                vol.write_bytes("/new", record)
+                write_in_place(vol, "/new", record)
                 vol.rename("/new", f"/slot{len(records) % 5}")
                 records.append(record)
 

@@ -30,6 +30,7 @@ from volgraph.graph.admin import Diagnosable
 from volgraph.graph.status import Code, Problem
 from volgraph.graph.status.tree import row_text
 from volgraph.graph.xdata import SUSPECT_KEY
+from volgraph.testing.in_place import write_in_place
 from volgraph.text import SpecWords, human
 from volgraph.translators import Memory, Posix
 
@@ -409,7 +410,7 @@ def test_mirror_built_in_python_warns_about_omitted_replica(tmp_path: Path, capl
         (tmp_path / name).mkdir()
     for names in ("abc", "ab"):
         with volgraph.open_sync(disk_mirror(*(tmp_path / name for name in names))) as vol:
-            vol.write_text("/f", names)
+            write_in_place(vol, "/f", names.encode())
 
     assert printed_commands(caplog.text) == ["volgraph forget SPEC c"]
 

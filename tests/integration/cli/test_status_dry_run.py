@@ -23,6 +23,7 @@ from volgraph.admin.dry_run import as_dry_run
 from volgraph.opening import entered, graph_of
 from volgraph.sharing.remote_admin import RemoteAdmin
 from volgraph.sharing.successor import Successor
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Memory, Server
 
 LAYOUTS = {
@@ -165,7 +166,7 @@ async def test_dry_run_does_not_lock_the_bricks():
     write_spec("recommended", "auto")
     for _ in ("never used", "used"):
         async with entered(as_dry_run(graph_of("m.vol")), HANG_SECONDS), volgraph.open("m.vol") as vol:
-            await vol.write_text("/f", "text")
+            await write_in_place(vol, "/f", b"text")
         assert Path("disks/b/f").read_text() == "text"
 
 

@@ -26,6 +26,7 @@ from volgraph.daemon.events import event_fields, logging_to_stderr
 from volgraph.daemon.web import metrics
 from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, State, fail
 from volgraph.testing import run
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Posix, Unify
 from volgraph.translators.cluster.afr.default.heal import daemon
 from volgraph.translators.cluster.afr.mirror.heal import service
@@ -41,7 +42,7 @@ def messages_of(caplog: pytest.LogCaptureFixture, mirror_kind: MirrorKind) -> Me
     def run_scenario(act: Act) -> list[str]:
         async def main() -> None:
             async with served_mirror(mirror_kind) as site, site.keeper() as keeper:
-                await site.user.volume.write_bytes("/f", b"old")
+                await write_in_place(site.user.volume, "/f", b"old")
                 await anyio.sleep(10)
                 await act(site, keeper)
                 await anyio.sleep(60)
@@ -77,7 +78,7 @@ def test_outage_emits_offline_online_and_healed_events(messages_of: MessagesOf) 
     async def act(site: ServedMirror, keeper: MirrorClient) -> None:
         for each in (keeper, site.user):
             each.b.go_down()
-        await site.user.volume.write_bytes("/f", b"new")
+        await write_in_place(site.user.volume, "/f", b"new")
         await anyio.sleep(30)
         for each in (keeper, site.user):
             each.b.come_up()
@@ -123,7 +124,7 @@ def test_healed_event_counts_files_beyond_the_list_limit(
 def test_keeper_heals_write_missed_by_another_client(messages_of: MessagesOf) -> None:
     async def act(site: ServedMirror, keeper: MirrorClient) -> None:
         site.user.b.refuse = refusing(errno.EIO)
-        await site.user.volume.write_bytes("/f", b"new")
+        await write_in_place(site.user.volume, "/f", b"new")
 
     assert messages_of(act) == ["mirror has healed /f on b"]
 
@@ -144,7 +145,7 @@ def test_keeper_heals_promptly_despite_slow_index_reads(
         async with served_mirror() as site, site.keeper():
             for number in range(4):
                 site.user.b.refuse = refusing(errno.EIO)
-                await site.user.volume.write_bytes("/f", bytes([number]))
+                await write_in_place(site.user.volume, "/f", bytes([number]))
                 site.user.b.refuse = lambda fop, args: None
                 await anyio.sleep(15)
                 healed.append(site.equal)
@@ -160,7 +161,7 @@ def test_full_disk_is_reported_once_and_healed_after_freeing_space(
     async def act(site: ServedMirror, keeper: MirrorClient) -> None:
         await site.user.volume.write_bytes("/ballast", bytes(1 << 20))
         keeper.b.refuse = site.user.b.refuse = refusing(errno.ENOSPC)
-        await site.user.volume.write_bytes("/f", b"new")
+        await write_in_place(site.user.volume, "/f", b"new")
         await anyio.sleep(300)
         keeper.b.refuse = site.user.b.refuse = lambda fop, args: None
         await site.user.volume.unlink("/ballast")
@@ -174,11 +175,11 @@ def test_full_disk_is_reported_once_and_healed_after_freeing_space(
 
 async def cause_split_brain(site: ServedMirror) -> None:
     site.user.b.go_down()
-    await site.user.volume.write_bytes("/f", b"of a")
+    await write_in_place(site.user.volume, "/f", b"of a")
     site.user.a.go_down()
     site.user.b.come_up()  # the client cannot know that b is stale
     await anyio.sleep(3)  # too short for the keeper to heal
-    await site.user.volume.write_bytes("/f", b"for b")
+    await write_in_place(site.user.volume, "/f", b"for b")
     site.user.a.come_up()
 
 

@@ -23,6 +23,7 @@ from volgraph.daemon.daemon import kept
 from volgraph.daemon.metrics import metrics
 from volgraph.daemon.traffic import RECENT_SECONDS, SAMPLE_SECONDS, Traffic, recorded
 from volgraph.testing import simulated
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, DelayGen, Memory
 from volgraph.translators.common.protocol_number import PROTOCOL
 
@@ -93,7 +94,7 @@ def test_top_and_metrics_follow_a_server_through_a_reload_until_it_exits(tmp_pat
                 before = samples(fetch(url + "metrics"))
                 spec.write_text(spec.read_text().replace("duration 1", "duration 2"))
                 assert [command("reload", str(spec)).returncode for _ in range(2)] == [0, 0]
-                vol.write_bytes("/private", b"x" * 500)
+                write_in_place(vol, "/private", b"x" * 500)
                 after = samples(text := fetch(url + "metrics"))
                 (client,) = json.loads(fetch(url + "profile.json"))["nodes"][0]["clients"]
                 assert client.startswith("127.0.0.1:")

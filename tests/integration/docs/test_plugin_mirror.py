@@ -21,6 +21,7 @@ from volgraph.daemon.events import event_fields
 from volgraph.graph import State, Translator
 from volgraph.graph.healing import HealCode
 from volgraph.graph.status import SpecWords
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Memory
 
 PLUGIN = ("--plugin", "example/backup=plugin_mirror:Backup")
@@ -62,7 +63,7 @@ def spec(tmp_path: Path) -> str:
     (tmp_path / "b").rename(tmp_path / "unplugged")
     with volgraph.open_sync(path, types=types) as volume:
         volume.rename("/old", "/new")
-        volume.write_bytes("/edited", b"second")
+        write_in_place(volume, "/edited", b"second")
         volume.unlink("/removed")
         volume.symlink("edited", "/link")
     (tmp_path / "unplugged").rename(tmp_path / "b")

@@ -19,6 +19,7 @@ from tests.support.paths import ROOT
 from volgraph import testing
 from volgraph.cli.new import files_of
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc, NewAttributes
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Memory
 
 PLUGIN = re.compile(r"^class (\w+)\((?:\w+\.)?(?:Translator|ChangeHook|Path\w+|BlockTransform)\b", re.MULTILINE)
@@ -215,7 +216,7 @@ GROWTH = {
 async def test_size_limit_covers_every_way_to_grow_a_file(name, way, tmp_path):
     top = limited(name, Memory("brick"), tmp_path)
     async with volgraph.open(top) as vol:
-        await vol.write_bytes("/f", bytes(1000))
+        await write_in_place(vol, "/f", bytes(1000))
         fd = Fd((await top.lookup(Call(), Loc(parent=ROOT_GFID, name=b"f"))).iatt.gfid, os.O_RDWR)
         with pytest.raises(OSError) as caught:
             await GROWTH[way](top, fd, 1025)
@@ -228,7 +229,7 @@ async def test_size_limit_covers_every_way_to_grow_a_file(name, way, tmp_path):
 def test_file_above_the_size_limit_can_shrink(name, tmp_path):
     brick = Memory("brick")
     with volgraph.open_sync(brick) as vol:
-        vol.write_bytes("/f", DATA)
+        write_in_place(vol, "/f", DATA)
     with volgraph.open_sync(limited(name, Memory("brick", store=brick.store), tmp_path)) as vol:
         vol.truncate("/f", 1500)
 

@@ -16,6 +16,7 @@ from tests.support.paths import ROOT
 from volgraph import testing
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Assumption, Call, Graph, Loc, State
 from volgraph.graph.features import MASKED_BY
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Client, Memory, Server, Trash
 from volgraph.translators.cluster.afr.mirror.options import no_journal_warning
 
@@ -185,7 +186,7 @@ def test_audit_log_names_the_paths_of_every_change(caplog):
         for change, *args in [
             (vol.mkdir, "/d"),
             (vol.write_bytes, "/d/a", b"x"),
-            (vol.write_bytes, "/d/a", b""),
+            (write_in_place, vol, "/d/a", b""),
             (vol.write_bytes, "/d/empty", b""),
             (vol.write_bytes, "/d/big", bytes(3 << 20)),
             (vol.truncate, "/d/big", 1),

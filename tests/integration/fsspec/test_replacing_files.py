@@ -190,6 +190,14 @@ def test_synced_file_survives_a_power_loss_after_its_close(tmp_path):
         assert fs.cat("/f") == b"new"
 
 
+@pytest.mark.parametrize(("path", "size"), [("/f", 3), ("/new", 1 << 20)], ids=["existing", "large"])
+def test_whole_value_survives_a_power_loss(tmp_path, path, size):
+    with file_system(Memory("m"), tmp_path) as fs:
+        fs.pipe(path, bytes(size))
+        lose_power(fs)
+        assert fs.cat(path) == bytes(size)
+
+
 def test_small_new_value_is_whole_once_its_name_is_durable(tmp_path):
     with file_system(Memory("m"), tmp_path) as fs:
         fs.pipe("/new", b"contents")

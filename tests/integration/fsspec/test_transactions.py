@@ -25,9 +25,11 @@ import pyarrow.fs
 import pytest
 import zarr
 
+from tests.support.listings import raw_listdir_sync
 from volgraph import Volume
 from volgraph.fsspec.files import PendingWrite
 from volgraph.fsspec.filesystem import VolumeFileSystem
+from volgraph.vfs.staging import is_staged
 
 MEMORY = "volume a\n  type storage/memory\nend-volume\n"
 FLAKY = """
@@ -64,7 +66,11 @@ def flaky(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[VolumeFil
 
 
 def contents(fs: VolumeFileSystem) -> dict[str, bytes]:
-    return {path: fs.cat(path) for path in fs.find("/")}
+    """Return the files. Outside a transaction, that includes any staged file that is left."""
+    directories = [] if fs._intrans else [top for top, _, _ in fs.volume.walk("/")]
+    entries = [f"{top.rstrip('/')}/{name}" for top in directories for name in raw_listdir_sync(fs.volume, top)]
+    staged = [path for path in entries if is_staged(os.fsencode(os.path.basename(path)))]
+    return {path: fs.cat(path) for path in [*fs.find("/"), *staged]}
 
 
 def in_a_thread(work: Callable[..., object], *args: object) -> object:

@@ -5,6 +5,7 @@ import errno
 import pytest
 
 from tests.support.partitions.cluster import cluster  # noqa: F401
+from volgraph.testing.in_place import write_in_place
 
 # ruff: noqa: F811
 
@@ -41,7 +42,7 @@ def test_majority_with_one_current_copy_serves_it(cluster):
     vol = cluster.client(*STRICT)
     for reached, data in (("abc", b"0"), ("bc", b"1"), ("ac", b"2")):
         cluster.reach(vol, reached)
-        vol.write_bytes("/f", data)
+        write_in_place(vol, "/f", data)
     cluster.reach(vol, "ab")
     assert vol.read_bytes("/f") == b"2"
 

@@ -24,6 +24,7 @@ from tests.support.waiting import until
 from volgraph import reloading
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Acknowledged, Call, Fd, ReadyReply, Translator, Written, fail
 from volgraph.graph.features import features_of
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Memory
 from volgraph.translators.base import exchange
 
@@ -208,7 +209,7 @@ async def test_reload_never_leaves_stale_replica_serving_alone(spec, tmp_path):
     async with volgraph.open(spec, reloadable=True) as vol:
         await vol.write_bytes("/file", b"old")
         await vol.admin.eject("b")
-        await vol.write_bytes("/file", b"new")
+        await write_in_place(vol, "/file", b"new")
         assert await errno_of(vol.reconfigure(SPEC.replace("directory a", "directory typo"))) == errno.ENOTCONN
         assert await vol.read_bytes("/file") == b"new"
 
@@ -221,7 +222,7 @@ async def test_last_good_replica_cannot_be_removed_under_the_blame_rules(spec, i
         await vol.mkdir("/dir")
         await vol.write_bytes("/dir/file", b"old")
         await vol.admin.eject("b")
-        await vol.write_bytes("/dir/file", b"new")
+        await write_in_place(vol, "/dir/file", b"new")
         if is_online:
             await vol.reconfigure(both.replace("subvolumes", "option read-subvolume b\n subvolumes"))
         assert await errno_of(vol.reconfigure(only_b)) == errno.EBUSY

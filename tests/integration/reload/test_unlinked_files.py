@@ -13,6 +13,7 @@ from tests.support.partitions.cluster import Cluster, clients_spec
 from tests.support.rules import BLAME, STRICT
 from volgraph import _unlinked, reloading
 from volgraph.graph import Call, fail
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Posix
 
 DATA = random.Random(1).randbytes(300_000)
@@ -230,7 +231,7 @@ def test_mirror_keeps_its_file_when_only_the_options_of_the_server_change(tmp_pa
 def test_copy_file_range_from_a_copy_asks_the_caller_to_read_and_write(local):
     async def main():
         async with volgraph.open(local, reloadable=True) as vol, vol.open("/out", "wb") as target:
-            await vol.write_bytes("/scratch", DATA)
+            await write_in_place(vol, "/scratch", DATA)
             async with vol.open("/scratch", "rb") as source:
                 await vol.unlink("/scratch")
                 await vol.reconfigure(local + LOCKS)

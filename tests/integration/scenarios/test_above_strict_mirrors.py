@@ -14,6 +14,7 @@ from tests.support.stack_matrix import assert_heals
 from tests.support.strict_stacks import set_offline, strict_mirror
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc
 from volgraph.graph.xdata import DRIFT_KEY, OUT_OF_BAND, UNCHANGED
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Memory, Shard, Trash, Unify
 from volgraph.translators.cluster.afr.strict.sweep import DELAY_SECONDS
 
@@ -185,11 +186,11 @@ async def test_file_migrated_back_is_not_confused_with_old_copy(in_drain, in_rea
     async with volgraph.open(pool) as vol:
         for replica in (1, 2, 1, 2):
             await roll(replica)
-            await vol.write_bytes("f", b"old")
+            await write_in_place(vol, "f", b"old")
         await roll(0)
-        await vol.write_bytes("f", b"x" * (5 << 20))
+        await write_in_place(vol, "f", b"x" * (5 << 20))
         assert "/f" in files_on(right)
-        await vol.write_bytes("f", b"new")
+        await write_in_place(vol, "f", b"new")
         await roll(in_drain)
         await vol.admin.drain("r")
         await vol.admin.undo_drain("r")

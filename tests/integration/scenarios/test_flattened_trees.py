@@ -25,6 +25,7 @@ from tests.support.status import findings, status
 from volgraph.daemon.daemon import kept
 from volgraph.daemon.events import event_fields
 from volgraph.testing import FaultInjector, run, simulated
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Memory
 
 SITES = {"left": "ab", "right": "cd"}
@@ -54,7 +55,7 @@ def spec(is_stored, tmp_path, monkeypatch):
     path = tmp_path / SPEC
     path.write_text(tree_volfile(BLAME if is_stored else {}))
     with volgraph.open_sync(path) as vol:
-        vol.write_bytes("/f", b"old")
+        write_in_place(vol, "/f", b"old")
     path.write_text(tree_volfile())
     return path
 
@@ -83,7 +84,7 @@ def fails(*argv):
 def write_without(leaf, data):
     Path(leaf).rename("unplugged")
     with volgraph.open_sync(SPEC) as vol:
-        vol.write_bytes("/f", data)
+        write_in_place(vol, "/f", data)
     Path("unplugged").rename(leaf)
 
 
@@ -187,7 +188,7 @@ def test_attached_client_takes_over_from_killed_owner(spec):
     with client_process(str(spec)) as process, volgraph.open_sync(spec) as vol:
         assert vol.read_bytes("/hello") == b"hello"
         process.kill()
-        vol.write_bytes("/f", b"new")
+        write_in_place(vol, "/f", b"new")
     assert replicas() == {b"new"}
 
 
@@ -277,9 +278,9 @@ def test_keeper_heals_and_scrubs_restored_sites(caplog, is_late):
         graph, links = tree(strict_writes=False, self_heal_daemon=False)
         async with graph:
             await graph.heard_from_all(10)
-            await volgraph.Volume(graph).write_bytes("/f", b"old")
+            await write_in_place(volgraph.Volume(graph), "/f", b"old")
             links["d"].go_down()
-            await volgraph.Volume(graph).write_bytes("/f", b"new")
+            await write_in_place(volgraph.Volume(graph), "/f", b"new")
             await anyio.sleep(10)
         caplog.clear()
         graph, links = tree()

@@ -9,19 +9,20 @@ from tests.support.rules import blame_mirror
 from tests.support.scenarios.serving import ServerProcess, client
 from tests.support.waiting import until
 from volgraph.testing import run
+from volgraph.testing.in_place import write_in_place
 
 AFTER_THE_CHANGES = {"written": b"new", "created": b"created", "new": "directory", "new/moved": b"moved"}
 
 
 async def fill(vol):
     await vol.mkdir("/old")
-    await vol.write_bytes("/written", b"the old contents")
+    await write_in_place(vol, "/written", b"the old contents")
     await vol.write_bytes("/removed", b"removed")
     await vol.write_bytes("/old/renamed", b"moved")
 
 
 async def make_each_kind_of_change(vol):
-    await vol.write_bytes("/written", b"new")
+    await write_in_place(vol, "/written", b"new")
     await vol.chmod("/written", 0o600)
     await vol.write_bytes("/created", b"created")
     await vol.unlink("/removed")

@@ -17,6 +17,7 @@ from tests.support.rules import blame_mirror
 from volgraph.command import main
 from volgraph.graph import ROOT_GFID, Call, Loc, fail
 from volgraph.graph.xdata import LOST_KEY
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Client, Posix, Server, Unify
 from volgraph.translators.cluster.unify import entry_ops
 
@@ -133,9 +134,9 @@ def test_recovery_waits_for_offline_replica_with_newer_version(layout, returns, 
     monkeypatch.chdir(tmp_path)
     site = Site(layout, others=("near", "third"))
     with site.open() as vol:
-        vol.write_text("/g", "old")
+        write_in_place(vol, "/g", b"old")
     with near_offline(), site.open() as vol:
-        vol.write_text("/g", "newer")
+        write_in_place(vol, "/g", b"newer")
     site.lose_disk()
     os.rename("third", "offline")
     assert site.run("heal") == 1

@@ -20,6 +20,7 @@ from tests.support.waiting import HANG_SECONDS, until
 from volgraph.admin import without_self_heal
 from volgraph.graph import ROOT_GFID, State, Translator
 from volgraph.opening import graph_of, volume_on
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Posix, Unify
 from volgraph.translators.cluster.afr.default.heal import outdated
 from volgraph.translators.cluster.afr.default.heal.daemon import HealDaemon
@@ -134,7 +135,7 @@ async def test_reopening_volume_waits_only_briefly_for_known_silent_server(
     with anyio.fail_after(HANG_SECONDS):
         async with volgraph.open(mirror_with_timeout(NEVER), wait=NEVER) as volume:
             assert time.monotonic() - began >= QUICK_SECONDS
-            await volume.write_bytes("/f", b"2")
+            await write_in_place(volume, "/f", b"2")
             one.thaw()
             await until_state(volume, "c1", State.UP)
     async with volgraph.open(client_mirror(one, two)) as volume:
@@ -153,7 +154,7 @@ async def test_healthy_status_means_next_server_can_be_restarted(serve: Serve, w
         one.kill()
         await until_state(volume, "c1", State.DOWN)
         if writes:
-            await volume.write_bytes("/f", b"new")
+            await write_in_place(volume, "/f", b"new")
         one.start()
         healer = without_self_heal(graph_of(client_mirror(one, two)))
         async with volume_on(healer, HANG_SECONDS) as other:
@@ -210,7 +211,7 @@ async def test_new_client_learns_of_stale_replica_from_running_client(serve: Ser
         await volume.write_bytes("/f", b"old")
         await stop(two)
         await until_state(volume, "c2", State.DOWN)
-        await volume.write_bytes("/f", b"new")
+        await write_in_place(volume, "/f", b"new")
         await stop(one)
         await until_state(volume, "c1", State.DOWN)
         two.start()
@@ -239,7 +240,7 @@ async def test_first_client_to_reconnect_refuses_stale_replica(serve: Serve) -> 
         late = client("c2", two)
         late.reconnect_interval = 600
         async with volgraph.open(blame_mirror("mirror", [client("c1", one), late])) as writer:
-            await writer.write_bytes("/f", b"new")
+            await write_in_place(writer, "/f", b"new")
             await stop(one)
             await until_state(reader, "c1", State.DOWN)
             two.start()
@@ -351,7 +352,7 @@ async def test_io_continues_without_one_local_or_remote_brick(where: str, serve:
 
     async with volgraph.open(mixed_mirror()) as volume:
         for name in ("/kept", "/grows", "/deleted", "/obsolete"):
-            await volume.write_bytes(name, b"before\n")
+            await write_in_place(volume, name, b"before\n")
     (tmp_path / "b").rename(tmp_path / "away") if local_names == "abc" else servers["b"].kill()
     async with volgraph.open(mixed_mirror()) as volume:
         assert volume.graph.node("b").state is State.DOWN

@@ -20,6 +20,7 @@ from tests.support.status import findings, health_of
 from tests.support.storage.disk_faults import seams_with, wait_for_state
 from volgraph.admin import admin_of
 from volgraph.graph import ROOT_GFID, Call, Loc, State, Translator
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Locks, Posix, Unify
 from volgraph.translators.cluster.unify.intents import Intent, write_intent
 from volgraph.translators.storage.posix.disk.diagnose import CHANGING_CALLS, CHANGING_FLAGS
@@ -174,7 +175,7 @@ def test_drain_rescues_disk_that_turns_read_only_while_open() -> None:
 def test_rescue_refuses_rolled_back_disk() -> None:
     os.system("cp -a a old")
     with volgraph.open_sync(pool()) as vol:
-        vol.write_bytes("/d/0", b"later")
+        write_in_place(vol, "/d/0", b"later")
     os.rename("a", "right")
     os.rename("old", "a")
     with failing() as vol, pytest.raises(OSError, match="rolled back"):
@@ -226,7 +227,7 @@ def test_erofs_during_rename_takes_disk_down_and_drain_succeeds() -> None:
     disk.refuses = False
     with volgraph.open_sync(top := pool(), seams=seams_with(disk)) as vol:
         for name in ("/d/x", "/d/y"):
-            vol.write_bytes(name, b"new")
+            write_in_place(vol, name, b"new")
         (on_b,), (on_a,) = os.listdir("b/d"), {*"xy"} & {*os.listdir("a/d")}
         vol.unlink(f"/d/{on_a}")
         disk.refuses = True

@@ -11,6 +11,7 @@ import volgraph
 from tests.support.scenarios.brick_contents import contents, differences
 from tests.support.scenarios.serving import ServerProcess, client
 from tests.support.waiting import HANG_SECONDS, until
+from volgraph.testing.in_place import write_in_place
 
 pytestmark = pytest.mark.anyio
 
@@ -88,7 +89,7 @@ async def test_servers_replicate_and_heal_without_client_involvement(tmp_path: P
                 while (await volume.health()).verdict != "healthy":  # noqa: ASYNC110 (until it has its first ticket)
                     await anyio.sleep(0.05)
             second.kill()
-            await volume.write_bytes("/f", b"while the other server is away")
+            await write_in_place(volume, "/f", b"while the other server is away")
             await volume.write_bytes("/new", b"new")
             second.start()
             # The servers heal in the background, without notifying clients.

@@ -19,6 +19,7 @@ from tests.support.scenarios.pairs import LAYOUTS, plain_pair
 from tests.support.sharing.client_processes import client_process
 from tests.support.waiting import wait_until
 from volgraph.graph.runtime.tickets import PROCESS_TICKETS
+from volgraph.testing.in_place import write_in_place
 
 each_replica = pytest.mark.parametrize(("lost", "survivor"), ["ab", "ba"])
 on_servers = pytest.mark.parametrize("layout", ["servers"])
@@ -36,7 +37,7 @@ def pair(layout, tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     with plain_pair(tmp_path, layout) as pair:
         with volgraph.open_sync(pair.spec) as vol:
-            vol.write_bytes("/f", b"old")
+            write_in_place(vol, "/f", b"old")
         yield pair
 
 
@@ -51,7 +52,7 @@ def read(spec, path="/f"):
 
 def write(spec, data):
     with volgraph.open_sync(spec) as vol:
-        vol.write_bytes("/f", data)
+        write_in_place(vol, "/f", data)
 
 
 def reload(pair, vol, **options):
@@ -120,7 +121,7 @@ def test_reload_ends_the_permit_of_the_old_nodes(pair):
     """Otherwise the grant could not end before this process does."""
     with volgraph.open_sync(pair.spec, reloadable=True) as vol:
         take_out(pair, "b")
-        vol.write_bytes("/f", b"new")
+        write_in_place(vol, "/f", b"new")
         pair.start("b")
         reload(pair, vol, read_subvolume="b")
         wait_until(lambda: vol.heal().clean and vol.health().verdict == "healthy")
@@ -152,10 +153,10 @@ def test_ticket_in_memory_outlasts_a_reload(pair, monkeypatch):
 def test_successor_of_a_killed_owner_serves_from_the_survivor(pair, lost, survivor):
     pair.stop(lost)
     with client_process(pair.spec) as owner, volgraph.open_sync(pair.spec) as vol:
-        vol.write_bytes("/f", b"new")
+        write_in_place(vol, "/f", b"new")
         owner.kill()
         assert vol.read_bytes("/f") == b"new"
-        vol.write_bytes("/f", b"newer")
+        write_in_place(vol, "/f", b"newer")
     assert Path(survivor, "f").read_bytes() == b"newer"
 
 
@@ -182,7 +183,7 @@ def test_forked_child_fails_over_after_its_parent_has_closed(pair, has_state_dir
                     wait_until(Path("closed").exists)
                     wait_until(lambda: has_state_directory or PROCESS_TICKETS._votes)
                     os.kill(pair.servers["a"].process.pid, signal.SIGKILL)
-                    vol.write_bytes("/f", b"new")
+                    write_in_place(vol, "/f", b"new")
                 os._exit(0)
             except BaseException:
                 traceback.print_exc()
@@ -219,7 +220,7 @@ def test_offsite_copy_takes_nothing_from_the_stale_replica(pair, lost, survivor)
     Path(pair.spec).write_text(pair.text() + far + follow)
     assert command("heal", pair.spec).returncode == 0
     with pair.without(lost), volgraph.open_sync(pair.spec) as vol:
-        vol.write_bytes("/f", b"new")
+        write_in_place(vol, "/f", b"new")
         vol.heal()
     assert Path("far/f").read_bytes() == b"new"
     with pair.without(survivor):

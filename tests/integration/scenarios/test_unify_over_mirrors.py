@@ -17,6 +17,7 @@ from tests.support.rules import BLAME_PAIR
 from tests.support.scenarios.file_clock import advance_file_clock
 from tests.support.sharing.client_processes import client_process
 from volgraph.command import main
+from volgraph.testing.in_place import write_in_place
 
 DISKS = ("red", "blue", "black", "white", "names")
 
@@ -79,7 +80,7 @@ def test_file_renamed_on_one_brick_is_adopted_separately(new: str) -> None:
     Path("red/trip/one.jpg").rename(Path("red", new))
     main(["adopt", "home.vol"])
     with volgraph.open_sync("home.vol") as vol:
-        vol.write_bytes("/trip/one.jpg", b"new")
+        write_in_place(vol, "/trip/one.jpg", b"new")
         others = [f"{at}/{name}" for at, _, names in vol.walk("/") for name in names if name != "one.jpg"]
         assert {vol.read_bytes(path) for path in others} == {b"precious"}
 

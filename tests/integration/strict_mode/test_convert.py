@@ -22,6 +22,7 @@ from tests.support.gluster.volfiles import client_volume, volume
 from tests.support.reloading import service
 from tests.support.rules import BLAME_PAIR
 from volgraph.graph import Translator, fail
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Memory
 from volgraph.translators.cluster.afr.conversion import Converter
 from volgraph.translators.cluster.afr.mirror import superblock
@@ -87,9 +88,9 @@ class Bricks:
         """Leave changes and removals that the last replica has missed."""
         async with self.open(strict) as vol:
             await vol.makedirs(removed)
-            await vol.write_bytes("/file", b"old")
+            await write_in_place(vol, "/file", b"old")
             vol.graph.node(f"{self.names[-1]}0").crash()
-            await vol.write_bytes("/file", b"new")
+            await write_in_place(vol, "/file", b"new")
             await vol.rmtree("/gone")
 
     def xattr_keys(self):
@@ -118,7 +119,7 @@ async def test_conversion_survives_a_kill_at_every_step(no_sweeps, names, to_str
             with suppress(OSError):
                 async with bricks.open(strict) as vol:
                     assert await vol.read_bytes("/file") == b"new"
-                    await vol.write_bytes("/file", b"newer")
+                    await write_in_place(vol, "/file", b"newer")
                     serving.append(strict)
         assert len(serving) < 2 if was_killed else serving == [to_strict]
 
@@ -187,7 +188,7 @@ def succeeds(*words):
 
 def write(spec, data=b"data"):
     with volgraph.open_sync(spec) as vol:
-        vol.write_bytes("/file", data)
+        write_in_place(vol, "/file", data)
 
 
 def marked(directory):
@@ -207,7 +208,7 @@ def test_round_trip_leaves_no_record_or_parked_file(no_sweeps, tmp_path, metadat
         vol.write_bytes("/gone/below/file", b"removed")
     (tmp_path / "c").rename(tmp_path / "unplugged")
     with volgraph.open_sync(spec) as vol:
-        vol.write_bytes("/file", b"new")
+        write_in_place(vol, "/file", b"new")
         vol.symlink("file", "/link")
         vol.rmtree("/gone")
     (tmp_path / "unplugged").rename(tmp_path / "c")
@@ -266,7 +267,7 @@ def test_volume_in_use_is_not_converted(tmp_path, served):
             with volgraph.open_sync(spec(strict)) as vol:
                 with fails_with(errno.EBUSY):
                     anyio.run(volgraph.convert, spec(not strict))
-                vol.write_bytes("/file", b"data")
+                write_in_place(vol, "/file", b"data")
             assert anyio.run(volgraph.convert, spec(not strict)) == ["mirror"]
 
 
@@ -340,7 +341,7 @@ async def test_reload_cannot_change_the_mode(tmp_path, strict):
         with fails_with(errno.EINVAL):
             await vol.reconfigure(local_spec(tmp_path, not strict), anyway=True)
         await vol.reconfigure(local_spec(tmp_path, strict, options={"strict-reads": "on"}))
-        await vol.write_bytes("/file", b"data")
+        await write_in_place(vol, "/file", b"data")
 
 
 @pytest.mark.parametrize("files", [[], ["file"]])

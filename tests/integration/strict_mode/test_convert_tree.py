@@ -10,6 +10,7 @@ import pytest
 import volgraph
 from tests.support.cases import nightly
 from volgraph.graph import Graph, Translator, fail
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Memory, Unify
 from volgraph.translators.storage.memory import MemoryStore
 
@@ -44,7 +45,7 @@ class Tree:
             await vol.mkdir("/gone")
             await vol.write_bytes("/file", b"old")
             vol.graph.node(f"{self.sites[-1][-1]}0").crash()
-            await vol.write_bytes("/file", b"new")
+            await write_in_place(vol, "/file", b"new")
             await vol.rmtree("/gone")
 
 
@@ -74,7 +75,7 @@ async def test_conversion_survives_a_kill_at_every_step(sites, before, interrupt
         with suppress(OSError):
             async with volgraph.open(tree.stack()) as vol:
                 assert (await vol.listdir("/"), await vol.read_bytes("/file")) == (["file"], b"new")
-                await vol.write_bytes("/file", b"newer")
+                await write_in_place(vol, "/file", b"newer")
                 contents = b"newer"
         assert was_killed or contents == b"newer"
 

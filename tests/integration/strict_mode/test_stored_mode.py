@@ -13,6 +13,7 @@ from tests.support.waiting import until
 from volgraph.graph import Graph, State
 from volgraph.graph.status.diagnosis import diagnose
 from volgraph.testing import FaultInjector, simulated
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Cipher, DelayGen, Locks, Memory, Shard, Trace, WriteBehind
 from volgraph.translators.storage.strict_mode import MODE_KEY, BrickKind
 
@@ -138,7 +139,7 @@ async def test_marking_an_empty_volume_stops_its_default_clients(known_children)
     ):
         for _ in range(2):  # before and after it has reconnected
             with pytest.raises(OSError, check=lambda error: error.errno == errno.ENOTCONN):
-                await old.write_bytes("/file", b"data")
+                await write_in_place(old, "/file", b"data")
             await anyio.sleep(30)
         assert "strict-writes" in codes(old)
         assert await new.listdir("/") == []

@@ -73,9 +73,9 @@ def test_replay_fails_only_with_the_bug(name, function, bug, replay, monkeypatch
         check_application(application.scenario, replay=replay)
 
 
-async def store_in_place(fs, path, size, fill, mode="overwrite"):
+async def store_in_place(fs, path, size, data, mode="overwrite"):
     """The planted bug: `pipe` truncates an existing file, and then writes to it."""
-    await fs._write_in_place(fs._strip_protocol(path), size, fill, mode)
+    await fs._write_in_place(fs._strip_protocol(path), size, lambda file: file.write(data), mode)
 
 
 @pytest.mark.parametrize("options", [{}, {"faults": ["kill"]}], ids=["default", "kills"])

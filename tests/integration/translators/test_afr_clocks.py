@@ -12,6 +12,7 @@ from tests.support.simulation.clock_scenarios import (
     times_are_in_order,
 )
 from volgraph.graph.runtime import stalls
+from volgraph.testing.in_place import write_in_place
 from volgraph.testing.runtime.loop import run
 from volgraph.translators.protocol.client import client
 
@@ -65,7 +66,7 @@ def test_first_call_after_suspend_confirms_session_without_waiting_for_a_timer(m
             suspends.append(600)
             began = anyio.current_time()
             assert all(server.session_in_doubt for server in vol.graph.top.children)
-            await vol.write_bytes("/f", b"after")
+            await write_in_place(vol, "/f", b"after")
             return anyio.current_time() - began
 
     assert simulate(scenario) < 1  # in virtual time

@@ -11,6 +11,7 @@ import volgraph
 from tests.support.protocol.wired import wired
 from tests.support.rules import blame_mirror
 from volgraph.testing import OK, FaultInjector, failing
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Memory, Posix, Unify
 
 CHANGES = {
@@ -88,7 +89,7 @@ def test_links_missed_on_both_sides_cause_no_conflict(mirror):
     with mirror(without="b") as vol:
         vol.link("/file", "/fourth")
         vol.chmod("/file", 0o600)
-        vol.write_bytes("/file", b"new data")
+        write_in_place(vol, "/file", b"new data")
     with mirror() as vol:
         assert vol.read_bytes("/other/third") == b"new data"
         assert vol.heal().clean
@@ -106,7 +107,7 @@ async def test_link_count_is_current_if_an_online_pool_missed_the_link():
     ) as vol:
         await vol.mkdir("/d")
         await vol.write_bytes("/d/old", b"data")
-        await vol.write_bytes("/file", b"data")
+        await write_in_place(vol, "/file", b"data")
         disk.crash()
         await vol.unlink("/d/old")
         await vol.mkdir("/d/new")

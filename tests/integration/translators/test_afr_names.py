@@ -17,6 +17,7 @@ from tests.support.rules import blame_mirror
 from volgraph.graph import Graph, State
 from volgraph.graph.status.diagnosis import diagnose
 from volgraph.testing import SimNetwork, simulated
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Client, Memory, Server
 from volgraph.translators.cluster.afr.mirror import superblock
 from volgraph.translators.cluster.afr.mirror.membership import monitor
@@ -81,7 +82,7 @@ async def after_outage(hosts="abc", spare="", **options):
             await vol.write_bytes("/file", b"stale")
             await vol.write_bytes("/removed", b"stale")
         async with site.open("old", hosts, offline="a", **options) as vol:
-            await vol.write_bytes("/file", b"fresh")
+            await write_in_place(vol, "/file", b"fresh")
             await vol.unlink("/removed")
         yield site
 
@@ -147,7 +148,7 @@ async def test_file_locks_are_awaited_in_stored_order(kind):
         site.open("old", "abc", kind=kind) as one,
         site.open("new", "cba", kind=kind) as two,
     ):
-        await one.write_bytes("/file", b"")
+        await write_in_place(one, "/file", b"")
         with anyio.fail_after(60):
             async with anyio.create_task_group() as tasks:
                 for vol in (one, two) * 2:
@@ -173,7 +174,7 @@ async def test_two_offline_replicas_are_told_apart_when_they_return(kind):
         after_outage("abcde", kind=kind) as site,
         site.open("new", "edcba", "vwxyz", kind, offline="ab") as vol,
     ):
-        await vol.write_bytes("/file", b"fresh")
+        await write_in_place(vol, "/file", b"fresh")
         await reconnect(site)
         assert vol.graph.top.replicas.all_online
         await assert_heals(site, vol, "abcde")
@@ -259,7 +260,7 @@ async def test_nested_mirrors_each_adopt_their_own_level():
     async with servers("abcd") as site:
         for offline, data in (("", b"stale"), ("ab", b"fresh")):
             async with site.running(blame_mirror("top", [mirror("left", "ab"), mirror("right", "cd")]), offline) as vol:
-                await vol.write_bytes("/file", data)
+                await write_in_place(vol, "/file", data)
         async with site.running(blame_mirror("root", [mirror("one", "dc", "wx"), mirror("two", "ba", "yz")])) as vol:
             await assert_heals(site, vol, "abcd")
             assert (await vol.health()).verdict == "healthy"
@@ -377,10 +378,10 @@ async def test_history_with_another_disk_is_not_forgotten():
 async def test_forget_finds_differences_that_no_history_has_recorded():
     async with servers("ab") as site:
         async with site.open("old", "ab") as vol:
-            await vol.write_bytes("/file", b"one")
+            await write_in_place(vol, "/file", b"one")
         await start_second_history(site, "ab", "ab")
         async with site.running(client("b", "b")) as brick:
-            await brick.write_bytes("/file", b"two")
+            await write_in_place(brick, "/file", b"two")
         async with site.open("old", "ab") as vol:
             with busy("has conflicts"):
                 await vol.admin.forget("new")

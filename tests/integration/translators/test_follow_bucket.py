@@ -18,6 +18,7 @@ from tests.support.cases import nightly
 from tests.support.encodings import SAVED, UNSUPPORTED
 from tests.support.follow import NEVER, contents_of, populate, tree_of
 from tests.support.small_s3 import KEY_ID, SECRET, SmallS3
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Follow, Memory
 from volgraph.translators.common.encryption import new_key_file
 from volgraph.translators.features.follow import bucket
@@ -211,7 +212,7 @@ async def test_file_that_the_store_rejects_does_not_stop_the_others(s3):
     s3.fault = lambda request: request.body == b"rejected" and (422, "Unprocessable")
     async with opened(s3) as volume:
         for path, data in {"/a": b"1", "/bad": b"rejected", "/z": b"2"}.items():
-            await volume.write_bytes(path, data)
+            await write_in_place(volume, path, data)
         report = await volume.heal()
 
     assert [item.path for item in report.failed + report.pending] == ["/bad"]

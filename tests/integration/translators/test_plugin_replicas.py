@@ -10,6 +10,7 @@ import volgraph
 from examples.quota import Quota
 from tests.support.rules import blame_mirror
 from volgraph import Translator, testing
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Client, Posix, Server, Shard, Unify
 
 
@@ -92,7 +93,7 @@ def test_quota_example_admits_a_heal_beyond_its_limit(tmp_path, between):
     with mirror(tmp_path, Translator, between) as vol:
         vol.write_bytes("/f", b"x")
     with mirror(tmp_path, Translator, between, online=False) as vol:
-        vol.write_bytes("/f", b"x" * 100)
+        write_in_place(vol, "/f", b"x" * 100)
     with mirror(tmp_path, partial(Quota, limit=10), between) as vol:
         assert not vol.heal().failed
     assert (tmp_path / "b/f").read_bytes() == b"x" * 100

@@ -17,6 +17,7 @@ from tests.support.waiting import HANG_SECONDS, until
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc, State
 from volgraph.graph.xdata import BATCH_FSYNC_KEY
 from volgraph.sharing import control_socket
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Memory, Posix
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time(autojump=False)]
@@ -98,7 +99,7 @@ async def test_sync_of_abandoned_fop_never_starts_and_leaks_no_descriptor(tmp_pa
 async def test_mirror_continues_when_disk_hangs_in_fsync(tmp_path, disk, strict):
     brick = brick_in(tmp_path)
     async with volgraph.open(mirror_of(brick, strict), seams=seams_with(disk)) as vol:
-        await vol.write_bytes("f", b"old")
+        await write_in_place(vol, "f", b"old")
         with disk.hanging("fsync", "fdatasync", "syncfs"):
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(vol.fsync, "f")
@@ -108,7 +109,7 @@ async def test_mirror_continues_when_disk_hangs_in_fsync(tmp_path, disk, strict)
                         jump(TIMEOUT)
                         await anyio.sleep(0.05)
                 assert brick.state is State.DOWN
-            await vol.write_bytes("f", b"new")
+            await write_in_place(vol, "f", b"new")
         await wait_for_state(brick, State.UP)
         assert (await vol.heal()).clean
     assert (tmp_path / "f").read_bytes() == b"new"
@@ -141,7 +142,7 @@ async def test_mirror_continues_when_creation_of_control_socket_hangs(tmp_path, 
         tasks.start_soon(time_out)
         async with volgraph.open(mirror_of(brick, strict), wait=2 * TIMEOUT) as vol:
             await wait_for_state(brick, State.DOWN)
-            await vol.write_bytes("f", b"data")
+            await write_in_place(vol, "f", b"data")
             thawed.set()
             await until(socket.exists)
             assert (await vol.heal()).clean

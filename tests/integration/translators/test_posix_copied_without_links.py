@@ -10,6 +10,7 @@ import pytest
 import volgraph
 from tests.support.storage.bricks import in_both_modes
 from volgraph.graph.runtime.syscalls import Disk
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Posix
 
 pytestmark = in_both_modes
@@ -38,7 +39,7 @@ def old(tmp_path, mode, request):
         vol.link("/monday/latest", "/tuesday/latest")
         vol.write_text("/log", "old")
         vol.rename("/log", "/log.1")
-        vol.write_text("/log", "new")
+        write_in_place(vol, "/log", b"new")
         vol.put("/put", b"put")
     for canary in tmp_path.glob("old/*/.glusterfs/volgraph.linked.*") if request.param != "current" else ():
         canary.unlink()

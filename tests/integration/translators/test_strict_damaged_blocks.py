@@ -20,6 +20,7 @@ from tests.support.mirrors import recommended_lines
 from volgraph.graph import fail
 from volgraph.testing import check_conformance
 from volgraph.testing.conformance import contracts
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Cipher, Memory
 from volgraph.translators.base import BlockTransform, Files
 from volgraph.translators.common.encryption import Key
@@ -282,7 +283,7 @@ async def test_power_loss_costs_at_most_the_blocks_being_written(cipher, place, 
 
     async with mirror_of(cipher, place) as m:
         for seed in range(5):
-            await m.vol.write_bytes("/f", TEXT)
+            await write_in_place(m.vol, "/f", TEXT)
             await m.vol.fsync("/f")
             await m.write(b"n" * 9000, len(TEXT))
             await m.lose_power(victims, keep, seed)

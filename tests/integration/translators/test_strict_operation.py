@@ -16,6 +16,7 @@ from tests.support.partitions.cluster import active_replicas, mirror_spec
 from tests.support.scenarios.serving import BRICK, ServerProcess, client
 from tests.support.storage.bricks import MODES
 from tests.support.waiting import until, wait_until
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Posix
 from volgraph.translators.cluster.afr.strict.rules import Record
 from volgraph.translators.common.parking import RECORD_KEY
@@ -40,7 +41,7 @@ def servers(tmp_path, monkeypatch):
         (tmp_path / SPEC).write_text(mirror_spec(ports, *recommended_lines(), "self-heal-daemon off"))
         with volgraph.open_sync(SPEC) as vol:
             vol.mkdir("/d")
-            vol.write_bytes("/d/f", b"old")
+            write_in_place(vol, "/d/f", b"old")
             vol.write_bytes("/removed", b"old")
         yield servers
 
@@ -57,7 +58,7 @@ def codes():
 
 def change():
     with volgraph.open_sync(SPEC) as vol:
-        vol.write_bytes("/d/f", b"new")
+        write_in_place(vol, "/d/f", b"new")
         vol.unlink("/removed")
 
 
@@ -167,7 +168,7 @@ def test_keeper_ejects_only_one_disk_and_heals_it_afterwards(tmp_path, monkeypat
         run(1, "eject", SPEC, "b")
         with volgraph.open_sync(SPEC) as vol:
             vol.mkdir("/d")
-            vol.write_bytes("/d/f", b"new")
+            write_in_place(vol, "/d/f", b"new")
         run(0, "eject", "--undo", SPEC, "c")
         wait_until(lambda: (tmp_path / "c/d/f").exists() and not codes())
     assert_current(tmp_path / "c")

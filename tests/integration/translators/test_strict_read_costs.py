@@ -11,6 +11,7 @@ import volgraph
 from benchmarks.counts import ROUND_TRIP_SECONDS, CountingNetwork
 from volgraph import Translator
 from volgraph.testing import simulated
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Client, Memory, Server, Trash
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -170,7 +171,7 @@ async def test_stat_takes_one_round_trip_during_an_outage_and_after_it():
         for servers in ("ab", "abc"):
             await c.reach(reader=servers, writer=servers)
             await c.writer.write_bytes(f"/srv/{servers}", b"")
-            await c.writer.write_bytes(PATH, servers.encode())
+            await write_in_place(c.writer, PATH, servers.encode())
             await c.reader.stat(PATH)  # it learns the new terms
 
             st, round_trips, _ = await c.cost(c.reader.stat(PATH))

@@ -16,6 +16,7 @@ from tests.support.cluster.shared_mirror import shared_mirror
 from tests.support.cluster.strict_healing import strict_volume
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc
 from volgraph.testing import OK, REQUEST_LOST
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators.cluster.afr.strict import copying, reads, rules
 from volgraph.translators.cluster.afr.strict.copying import Copier
 from volgraph.translators.cluster.afr.strict.holds import Hold
@@ -42,7 +43,7 @@ async def leave_c_stale(s):
     await s.vol.mkdir("/d")
     await s.vol.write_bytes("/d/f", b"old")
     await s.cut("c")
-    await s.vol.write_bytes("/d/f", b"newer")
+    await write_in_place(s.vol, "/d/f", b"newer")
     await s.vol.link("/d/f", "/d/link")
     await s.vol.write_bytes("/d/new", b"new")
     await s.cut("")
@@ -118,12 +119,12 @@ async def test_write_survives_a_heal_that_has_failed_to_stamp_the_current_copies
     async with strict_volume() as s:
         await s.vol.write_bytes("/f", b"old")
         await s.cut("c")
-        await s.vol.write_bytes("/f", b"old")
+        await write_in_place(s.vol, "/f", b"old")
         await s.cut("")
         with wrapping(Hold, "run_step", stamp_only_c)(), suppress(OSError):
             await s.afr.protocol.recovery.heal(await gfid_of(s.afr, b"f"))
         await s.cut("c")
-        await s.vol.write_bytes("/f", b"new")
+        await write_in_place(s.vol, "/f", b"new")
         await s.cut("")
 
         assert await s.vol.read_bytes("/f") == b"new"
@@ -273,7 +274,7 @@ async def test_reads_and_a_sweep_survive_a_membership_change_at_any_request(even
 
     for ordinal in itertools.count():
         async with strict_volume() as s:
-            await s.vol.write_bytes("/removed", b"")
+            await write_in_place(s.vol, "/removed", b"")
             await leave_c_stale(s)
             await s.vol.unlink("/removed")
             await s.cut("c" if event == "c returns" else "")

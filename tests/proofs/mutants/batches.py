@@ -20,6 +20,7 @@ from tests.support.models.strict_batches import stamp_together
 from tests.support.simulation.batches import small_batches
 from volgraph.graph import fail
 from volgraph.testing import REQUEST_LOST
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators.cluster.afr.strict import rules
 from volgraph.translators.cluster.afr.strict.batches import Batch
 from volgraph.translators.cluster.afr.strict.rules import Action
@@ -32,16 +33,16 @@ async def stale_file():
     """Replica c, which reads prefer, has missed a write to /f."""
     with small_batches():
         async with strict_volume(read_subvolume="c") as s:
-            await s.vol.write_bytes("/f", b"first")
+            await write_in_place(s.vol, "/f", b"first")
             await s.cut("c")
-            await s.vol.write_bytes("/f", b"second")
+            await write_in_place(s.vol, "/f", b"second")
             await s.cut("")
             yield s
 
 
 async def write_without_c_and_read_without_b(s):
     await s.cut("c")
-    await s.vol.write_bytes("/f", b"third")
+    await write_in_place(s.vol, "/f", b"third")
     await s.cut("b")
     require((found := await s.vol.read_bytes("/f")) == b"third", "no-stale-reads", f"a read returns {found}")
 

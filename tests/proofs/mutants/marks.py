@@ -18,6 +18,7 @@ from tests.support.simulation import snapshots
 from tests.support.simulation.marks import copy_of, small_marks
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc
 from volgraph.graph.xdata import CONTENTS_KEY
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators.cluster.afr.mirror.membership import generations, monitor
 from volgraph.translators.storage import recent
 from volgraph.translators.storage.memory import Memory, MemoryStore
@@ -35,7 +36,7 @@ async def until_power_loss(restarts=lambda brick: None):
     with small_marks(seconds=3600):
         async with strict_volume({name: MemoryStore(journal=True) for name in "abc"}) as s:
             brick = s.bricks["c"]
-            await s.vol.write_bytes("/f", b"old")
+            await write_in_place(s.vol, "/f", b"old")
             await s.afr.rest()
             unmark(brick)
             yield s, brick
@@ -51,7 +52,7 @@ async def until_power_loss(restarts=lambda brick: None):
 
 async def write(restarts=lambda brick: None):
     async with until_power_loss(restarts) as (s, _):
-        await s.vol.write_bytes("/f", b"new")
+        await write_in_place(s.vol, "/f", b"new")
         await s.afr.rest()
 
 
@@ -77,20 +78,20 @@ async def writes_under_an_eager_lock():
 async def write_during_a_checkpoint():
     async with until_power_loss() as (s, brick):
         store = brick.store
-        await s.vol.write_bytes("/f", b"one")
+        await write_in_place(s.vol, "/f", b"one")
         await s.afr.rest()
         release(store._recent)
         store._checkpoint()
         kept = store._recent.begin_checkpoint()
         store.sync_all()
-        await s.vol.write_bytes("/f", b"two")
+        await write_in_place(s.vol, "/f", b"two")
         await s.afr.rest()
         store._recent.end_checkpoint(kept)
 
 
 async def failed_checkpoint():
     async with until_power_loss() as (s, brick):
-        await s.vol.write_bytes("/f", b"new")
+        await write_in_place(s.vol, "/f", b"new")
         await s.afr.rest()
         brick.store.writeback_error = errno.EIO
         unmark(brick)

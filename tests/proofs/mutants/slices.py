@@ -18,6 +18,7 @@ from tests.support.cluster.strict_healing import strict_volume
 from tests.support.simulation.silence import Cluster, servers
 from tests.support.simulation.slices import small_slices
 from volgraph.graph import Call, Fd
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators.cluster.afr.mirror.superblock import UNDECIDED_MAX
 from volgraph.translators.cluster.afr.strict import block_slices, conflict_record, conflicts, rules
 from volgraph.translators.cluster.afr.strict.block_slices import BlockSlices, Slice
@@ -83,7 +84,7 @@ async def stale_file(names="abc", missed=b"2" * BLOCKS):
     with small_slices(1):
         async with servers(names, journal=True) as cluster:
             file = StaleFile(cluster, *await cluster.clients(["writer", "healer"], self_heal_daemon=False))
-            await file.writer.write_bytes("/f", b"")
+            await write_in_place(file.writer, "/f", b"")
             await file.writer.fsync("/")
             await file.write(0, b"1" * BLOCKS)
             await file.reach("writer", names[:-1])
@@ -257,9 +258,9 @@ def tie(damaged, stale, has_full_record=False):
 
     async def scenario():
         async with strict_volume() as s:
-            await s.vol.write_bytes("/f", stale)
+            await write_in_place(s.vol, "/f", stale)
             await s.cut("c")
-            await s.vol.write_bytes("/f", b"good")
+            await write_in_place(s.vol, "/f", b"good")
             await s.cut("")
             await s.bricks["a"].writev(Call(pid=-1), Fd(s.bricks["a"].image()["/f"].gfid, os.O_RDWR), damaged, 0)
             with mock.patch.object(conflict_record, "UNDECIDED_MAX", 1 if has_full_record else UNDECIDED_MAX):
@@ -277,7 +278,7 @@ def tie(damaged, stale, has_full_record=False):
 
 async def outvote_a_copy():
     async with strict_volume() as s:
-        await s.vol.write_bytes("/f", b"good")
+        await write_in_place(s.vol, "/f", b"good")
         await s.afr.rest()
         await s.bricks["a"].writev(Call(pid=-1), Fd(s.bricks["a"].image()["/f"].gfid, os.O_RDWR), b"rot!", 0)
         await s.vol.scrub()

@@ -25,6 +25,7 @@ from volgraph.testing._common import quiet
 from volgraph.testing.crash.images import rebuild
 from volgraph.testing.crash.model import Log
 from volgraph.testing.crash.recorder import RecordingDisk, recording
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Memory, Posix
 from volgraph.translators.common.parking import CopyState
 from volgraph.translators.storage.posix.disk.recovery import sweep
@@ -48,7 +49,7 @@ async def workload(vol, brick, rng):
     async with await vol.open("/x/open", "w+b") as file:
         changes = [
             lambda one, other: vol.put(one, rng.randbytes(9)),
-            lambda one, other: vol.write_bytes(one, rng.randbytes(9)),
+            lambda one, other: write_in_place(vol, one, rng.randbytes(9)),
             vol.rename,
             vol.link,
             lambda one, other: vol.unlink(one),

@@ -9,6 +9,7 @@ import pytest
 from benchmarks.tiers import LimitedUplinks
 from tests.support.cluster.distant import ROUND_TRIP, distant_mirror, elapsed, simulate
 from volgraph.graph import fail
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Memory
 from volgraph.translators.cluster.afr.default.heal import data, entry
 from volgraph.translators.cluster.afr.default.heal.batch import BYTES_MAX
@@ -39,7 +40,7 @@ def files(count, contents, path="/d/f{}"):
     async def write(volume):
         for name in map(path.format, range(count)):
             await volume.makedirs(name.rpartition("/")[0], exist_ok=True)
-            await volume.write_bytes(name, contents)
+            await write_in_place(volume, name, contents)
 
     return write
 

@@ -23,6 +23,7 @@ from volgraph.graph import ROOT_GFID, Call, Flock, Loc, LockCommand, LockType, S
 from volgraph.graph.runtime.seams import Pool
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.xdata import BATCH_FSYNC_KEY, XATTR_BARRIER_KEY
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Posix
 from volgraph.translators.cluster.afr.default.heal import batch
 from volgraph.translators.cluster.afr.default.heal.batch import DirectCopy
@@ -72,7 +73,7 @@ def opened(directory, mode, names="ab", disk=None):
 
 async def two_files(vol):
     for name, data in FILES.items():
-        await vol.write_bytes(f"/d/{name}", data)
+        await write_in_place(vol, f"/d/{name}", data)
 
 
 async def make_stale(directory, mode, work=two_files, names="ab", offline="b"):
@@ -117,7 +118,7 @@ def orphaned_handles(directory):
 
 async def files_of_all_kinds(vol):
     for name in ("plain", "open to all", "read-only", "tagged", "given away", "set-id", "linked"):
-        await vol.write_bytes(f"/d/{name}", name.encode())
+        await write_in_place(vol, f"/d/{name}", name.encode())
     await vol.chmod("/d/open to all", 0o666)
     await vol.chmod("/d/read-only", 0o444)
     await vol.chmod("/d/set-id", 0o4755)
@@ -127,7 +128,7 @@ async def files_of_all_kinds(vol):
     await vol.link("/d/linked", "/d/linked, too")
     await vol.write_bytes("/d/long", b"x" * 70_000)
     for name, size in (("empty", 0), ("holes", 50_000)):
-        await vol.write_bytes(f"/d/{name}", b"")
+        await write_in_place(vol, f"/d/{name}", b"")
         await vol.truncate(f"/d/{name}", size)
     for name in await vol.listdir("/d"):
         await vol.utime(f"/d/{name}", ns=(10**18, 10**18 + 123))

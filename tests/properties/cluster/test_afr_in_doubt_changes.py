@@ -18,6 +18,7 @@ from tests.support.cases import soak, soak_except
 from tests.support.cluster.interrupted_changes import fill, take_offline, tree, try_step, two_clients
 from volgraph import testing
 from volgraph.graph import ReplyFuture
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Client
 
 CHANGES = {
@@ -234,7 +235,7 @@ def test_file_written_during_outage_keeps_its_path_after_heal(name, servers, off
                 await take_offline(network, offline)
             written = {path: path.encode() * 2 for path, data in (await tree(vol)).items() if data}
             for path, data in written.items():
-                await vol.write_bytes(path, data)
+                await write_in_place(vol, path, data)
             network.mend()
             await anyio.sleep(20)
             assert (await vol.heal()).clean

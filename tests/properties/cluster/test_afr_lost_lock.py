@@ -12,6 +12,7 @@ from tests.support.cluster.lock_clients import disconnect, errno_of, lock, open_
 from tests.support.cluster.strict_healing import strict_volume
 from volgraph.graph import FOPS, Call, Flock, LockCommand, NewAttributes
 from volgraph.testing import LATE, OK, failing, run
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Shard
 
 CHANGES = {
@@ -59,7 +60,7 @@ def test_waiting_change_fails_without_effect(strict, waits_for, mode, change):
             assert await s.vol.read_bytes("/f") == b"old"
             with pytest.raises(OSError):
                 await file.close()
-            await s.vol.write_bytes("/f", b"later")
+            await write_in_place(s.vol, "/f", b"later")
 
     run(main, seed=1)
 

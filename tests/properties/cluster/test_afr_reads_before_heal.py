@@ -28,6 +28,7 @@ from tests.support.cluster.path_fops import PathFops
 from tests.support.mirrors import disk_mirror
 from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, Graph, fail
+from volgraph.testing.in_place import write_in_place
 from volgraph.testing.runtime.loop import run
 from volgraph.testing.runtime.network import simulated
 from volgraph.translators.cluster.afr import Afr
@@ -242,7 +243,7 @@ def test_file_written_in_removed_directory_is_readable_before_heal(tmp_path: Pat
     with opened(a) as vol:
         vol.rmtree("/d")
     with opened(b) as vol:
-        vol.write_bytes("/d/x", b"new work")
+        write_in_place(vol, "/d/x", b"new work")
         vol.write_bytes("/other", b"")
     with opened(a, b) as vol:
         before = vol.read_bytes("/d/x"), vol.listdir("/d")

@@ -12,6 +12,7 @@ import volgraph
 from tests.support.cases import nightly, soak, soak_except
 from tests.support.cluster.shared_mirror import mirror, shared_mirror
 from volgraph.testing import FaultInjector
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Memory
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -87,7 +88,7 @@ def counting_eio(refused):
 async def change(vol, model, rng):
     path = rng.choice(PATHS + 3 * sorted(model))
     if path not in model:
-        await vol.write_bytes(path, data := rng.randbytes(4))
+        await write_in_place(vol, path, data := rng.randbytes(4))
         model[path] = data
     elif rng.random() < 0.25:
         await vol.unlink(path)

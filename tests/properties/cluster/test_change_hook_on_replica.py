@@ -11,6 +11,7 @@ import pytest
 import volgraph
 from tests.support.rules import blame_mirror
 from volgraph import testing
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Client, Memory, Posix, Server
 from volgraph.translators.base import ChangeHook
 
@@ -46,7 +47,7 @@ async def tree_bytes(files):
 async def random_change(volume, rng):
     method, *args = rng.choice(
         [
-            (volume.write_bytes, rng.choice(FILES), bytes(rng.randrange(9000))),
+            (write_in_place, volume, rng.choice(FILES), bytes(rng.randrange(9000))),
             (volume.unlink, rng.choice(FILES)),
             (volume.link, *rng.sample(FILES, 2)),
             (volume.rename, *rng.sample(FILES, 2)),

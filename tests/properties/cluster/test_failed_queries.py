@@ -35,6 +35,7 @@ from volgraph.graph import ROOT_GFID, Call, Loc
 from volgraph.graph.admin import members_of
 from volgraph.graph.status import Code
 from volgraph.testing import OK, FaultInjector, failing, simulated
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Posix
 from volgraph.translators.storage.memory import MemoryStore
 
@@ -66,7 +67,7 @@ def cases(*groups, in_nightly=(), in_soak=()):
 async def prepared(state, stack):
     bricks = Bricks(stack)
     async with bricks.without() as vol:
-        await vol.write_bytes("/f", b"old")
+        await write_in_place(vol, "/f", b"old")
         await vol.heal()
     await state(bricks)
     return bricks
@@ -102,28 +103,28 @@ def assert_only(allowed, answers):
 async def stale(bricks):
     """Every replica but `b`, or the pool, has missed a change."""
     async with bricks.without("a") as vol:
-        await vol.write_bytes("/f", NEWEST)
+        await write_in_place(vol, "/f", NEWEST)
     if "c" in bricks.links:
         async with bricks.without("c") as vol:
-            await vol.write_bytes("/g", b"new")
+            await write_in_place(vol, "/g", b"new")
 
 
 async def missed_entry(bricks):
     async with bricks.without("a") as vol:
-        await vol.write_bytes("/g", b"new")
+        await write_in_place(vol, "/g", b"new")
 
 
 async def newest_offline(bricks):
     """The only current copy is on an offline disk of the pool."""
     async with bricks.without("a") as vol:
-        await vol.write_bytes("/f", NEWEST)
+        await write_in_place(vol, "/f", NEWEST)
     bricks.offline = [bricks.holder_of("/f")]
 
 
 async def current(bricks):
     async with bricks.without() as vol:
-        await vol.write_bytes("/f", NEWEST)
-        await vol.write_bytes("/g", b"new")
+        await write_in_place(vol, "/f", NEWEST)
+        await write_in_place(vol, "/g", b"new")
 
 
 async def lost_file(bricks):
@@ -147,7 +148,7 @@ async def third_offline(bricks):
 async def unsent(bricks):
     """A file has been waiting for longer than the follower's max-lag."""
     async with bricks.without() as vol:
-        await vol.write_bytes("/g", b"unsent")
+        await write_in_place(vol, "/g", b"unsent")
     await anyio.sleep(60)
 
 
@@ -321,7 +322,7 @@ async def test_blank_disk_is_not_filled_from_stale_replicas(stack):
             for link in others:
                 link.go_down()
             await anyio.sleep(1)
-            await vol.write_bytes("/f", NEWEST)
+            await write_in_place(vol, "/f", NEWEST)
             newest.go_down()
             newest.child.store, bricks.fails = MemoryStore(), fault
             for link in (newest, *others):
@@ -445,9 +446,9 @@ async def test_mirror_is_not_reported_in_sync_while_the_only_current_copy_gives_
     for name in "ab":
         (tmp_path / name).mkdir()
     async with opened() as vol:
-        await vol.write_bytes("/f", b"old")
+        await write_in_place(vol, "/f", b"old")
     async with opened(is_a_online=False) as vol:
-        await vol.write_bytes("/f", NEWEST)
+        await write_in_place(vol, "/f", NEWEST)
     async with opened(is_b_bad=True) as vol:
         assert (await vol.health()).verdict == "degraded"
         assert not (await vol.pending()).clean

@@ -12,6 +12,7 @@ from tests.support.cases import nightly
 from tests.support.cluster.served_tree import empty_tree
 from tests.support.cluster.shared_mirror import Link
 from volgraph.testing import LATE, REQUEST_LOST, FaultInjector, failing, run, short
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Memory
 
 TASKS, STEPS = 4, 12
@@ -81,7 +82,7 @@ class Workload:
                     await vol.rmdir(f"/d/{name}")
                     assert not await vol.exists(f"/d/{name}")
                 else:
-                    await vol.write_bytes(f"/d/{name}", token)
+                    await write_in_place(vol, f"/d/{name}", token)
                     await vol.link(f"/d/{name}", f"/d/{name}-link")
                     await vol.unlink(f"/d/{name}")
                     assert (await vol.stat(f"/d/{name}-link")).st_size == len(token)
@@ -104,7 +105,7 @@ async def exercise(seed, replicas, faulty, clients):
             vol = tree.vol
             for path in "/d", "/e":
                 await vol.makedirs(path, exist_ok=True)
-            await vol.write_bytes("/shared", bytes(clients * TASKS))
+            await write_in_place(vol, "/shared", bytes(clients * TASKS))
             files.append((vol, await vol.open("/shared", "r+"), await vol.open("/log", "a")))
         links = [link for mirror in mirrors for link in mirror.children]
         with anyio.fail_after(300):

@@ -9,6 +9,7 @@ import pytest
 from tests.support.cases import nightly_except
 from tests.support.cluster.strict_healing import new_stores, strict_volume
 from volgraph.testing import OK, REPLY_LOST, REQUEST_LOST, failing, run, short
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators.common.parking import RECEIPT_KEY
 
 FILES = {"/d/f": b"old", "/d/g": b"linked", "/d/h": b"replaced"}
@@ -63,7 +64,7 @@ async def leave_a_stale(s, has_objects=True):
     await s.vol.write_bytes("/d/f", b"ancient")
     await s.cut("a")
     for path, data in FILES.items():
-        await s.vol.write_bytes(path, data)
+        await write_in_place(s.vol, path, data)
     await s.vol.link("/d/g", "/e/g")
     await s.cut("")
 

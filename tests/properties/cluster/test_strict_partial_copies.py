@@ -9,6 +9,7 @@ import pytest
 
 from tests.support.cluster.strict_healing import new_stores, strict_volume
 from volgraph.testing import OK, failing, run
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators.cluster.afr.strict import copying
 
 BLOCK = 4096
@@ -22,7 +23,7 @@ async def interrupt_write(s, is_new):
     if not is_new:
         await s.vol.write_bytes("/f", b"old")
     await s.cut("c")
-    await s.vol.write_bytes("/f", ACKNOWLEDGED)
+    await write_in_place(s.vol, "/f", ACKNOWLEDGED)
     await s.afr.rest()
     s.refuse("b", "writev")
     fops = []

@@ -19,6 +19,7 @@ from tests.support.clock import backend_options
 from tests.support.follow import Site, contents_of, tree_of
 from volgraph.graph.admin import Healable
 from volgraph.graph.healing import HealRequest
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Memory
 from volgraph.translators.common.encryption import new_key_file
 from volgraph.translators.features.follow import store
@@ -134,7 +135,7 @@ async def first_changes(volume):
 
 
 async def later_changes(volume):
-    await volume.write_bytes("/edited", b"/edited 2, longer")
+    await write_in_place(volume, "/edited", b"/edited 2, longer")
     await volume.unlink("/removed")
     await volume.rename("/dir", "/moved")
     await volume.rename("/log", "/log.1")
@@ -150,7 +151,7 @@ async def later_changes(volume):
 async def aged_history(volume, rounds):
     """Leave the next round a version to expire and one to thin."""
     for number, seconds in enumerate((0, KEEP - 1000, 0, UNTHINNED_SECONDS)):
-        await volume.write_bytes("/edited", b"/edited 0.%d" % number)
+        await write_in_place(volume, "/edited", b"/edited 0.%d" % number)
         await rounds.run(volume)
         await anyio.sleep(seconds)
 

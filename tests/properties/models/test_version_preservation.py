@@ -30,6 +30,7 @@ from volgraph.admin import admin_of
 from volgraph.graph import Graph
 from volgraph.graph.status.diagnosis import quarantines
 from volgraph.testing import FaultInjector
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Posix
 from volgraph.translators.cluster.afr.default.heal import sources as inode
 
@@ -144,7 +145,7 @@ async def write(world: World, path: str) -> None:
 
     async def change(vol: Volume) -> None:
         await vol.makedirs(os.path.dirname(path) or "/", exist_ok=True)
-        await vol.write_bytes(path, data)
+        await write_in_place(vol, path, data)
         world.alive |= versions(data)
 
     await world.change_volume([path], change)

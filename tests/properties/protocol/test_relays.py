@@ -34,6 +34,7 @@ from volgraph import testing
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Graph, Loc, State, host
 from volgraph.graph.features import features_of
 from volgraph.graph.xdata import CLIENTS_KEY
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Memory
 from volgraph.translators.cluster.afr.mirror.heal.turns import HealTurns
 from volgraph.translators.cluster.afr.mirror.membership.clients import missing_clients
@@ -460,7 +461,7 @@ async def test_leaves_get_the_same_requests_as_those_of_a_flat_mirror(monkeypatc
                 tree.network.set_latency("x", server, 0.05)
             await x.makedirs("/d/e")
             for name, call in {
-                "create": lambda: x.write_bytes("/d/e/f", OLD),
+                "create": lambda: write_in_place(x, "/d/e/f", OLD),
                 "stat": lambda: x.stat("/d/e/f"),
                 "read": lambda: x.read_bytes("/d/e/f"),
                 "list": lambda: x.listdir("/d/e"),

@@ -14,6 +14,7 @@ import volgraph
 from tests.support.protocol.simulated import PORT, both_backends, serving
 from tests.support.rules import blame_mirror
 from volgraph import Volume
+from volgraph.testing.in_place import write_in_place
 from volgraph.testing.runtime.loop import run
 from volgraph.testing.runtime.network import SimNetwork, simulated
 from volgraph.translators import Client, Memory
@@ -31,7 +32,7 @@ async def change_names(volume: Volume, rng: random.Random) -> None:
         try:
             match rng.randrange(6):
                 case 0:
-                    await volume.write_bytes(name, rng.randbytes(8))
+                    await write_in_place(volume, name, rng.randbytes(8))
                 case 1:
                     await volume.mkdir(name)
                 case 2 | 3:

@@ -15,6 +15,7 @@ from tests.support.layered_mirror import LayeredMirror, Stall
 from volgraph.copy.trees import CLEAN_UP_SECONDS
 from volgraph.fsspec.files import StreamedFile
 from volgraph.testing import FaultInjector, Where, failing
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import DelayGen, Memory, WriteBehind
 from volgraph.vfs.portal import OtherLoop
 
@@ -84,7 +85,7 @@ async def test_timeout_holds_wherever_a_replica_falls_silent(library, strict, la
         return [(brick.locks.held, brick.locks.waiting, len(brick._open)) for brick in stack.bricks]
 
     async with stack.opened(layer, tmp_path) as vol:
-        await vol.write_bytes("/f", b"old")
+        await write_in_place(vol, "/f", b"old")
         idle = await held()
         for answered in itertools.count():
             fops = itertools.count()

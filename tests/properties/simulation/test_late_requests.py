@@ -15,6 +15,7 @@ from tests.support.rules import blame_mirror
 from volgraph import Translator, testing
 from volgraph.graph import FOPS, FopKind, State
 from volgraph.graph.plugins.draining import _is_unlock
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Client, Memory, Server
 from volgraph.translators.base import Files
 from volgraph.translators.debug.delay_gen import DelayGen
@@ -222,10 +223,10 @@ def test_heal_that_waits_for_its_source_does_not_continue_on_a_reconnected_sink(
         async with cluster:
             await cluster.serve()
             volume = await cluster.open("one", a=[SlowSource])
-            await volume.write_bytes("/f", b"000")
+            await write_in_place(volume, "/f", b"000")
             await anyio.sleep(5)
             cluster.bricks["c"].crash()
-            await volume.write_bytes("/f", b"1" * size)
+            await write_in_place(volume, "/f", b"1" * size)
             await volume.mkdir("/d")
             cluster.bricks["c"].restart()
             await anyio.sleep(10)
@@ -258,7 +259,7 @@ def test_no_change_or_heal_is_late_under_random_resets(mirror, seed):
         async with Cluster(mirror, seed) as cluster:
             await cluster.serve(c=[delay])
             volumes = [await cluster.open(host, a=[Retry, delay], b=[delay]) for host in ("one", "two")]
-            await volumes[0].write_bytes("/f", b"000")
+            await write_in_place(volumes[0], "/f", b"000")
             until = anyio.current_time() + 90
             async with anyio.create_task_group() as tasks:
                 for volume in volumes:

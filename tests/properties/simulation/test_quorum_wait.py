@@ -13,6 +13,7 @@ from tests.support.partitions.cluster import volume_block
 from tests.support.simulation.silence import briefly, servers
 from volgraph import testing
 from volgraph.graph import link
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators.base import Files
 from volgraph.translators.common.encryption import new_key_file
 from volgraph.volspec import parse
@@ -266,7 +267,7 @@ async def test_fsync_is_repeated_and_entry_changes_are_applied_once(rules, step)
 async def test_silent_servers_are_waited_for(rules):
     async with running() as site:
         volume = await site.open(mirror(WAIT, *rules))
-        await volume.write_bytes("/f", b"data")
+        await write_in_place(volume, "/f", b"data")
         for host in "ab":
             site.network.partition("x", host)
         async with anyio.create_task_group() as group:
@@ -279,7 +280,7 @@ async def test_cancelled_calls_are_never_sent(tmp_path):
     (tmp_path / "large").write_bytes(bytes(1 << 20))
     async with running() as site:
         volume = await site.open(mirror(WAIT))
-        await volume.write_bytes("/f", b"old")
+        await write_in_place(volume, "/f", b"old")
         async with volume.open("/f", "r+") as file:
             async with file.lock():  # from now on, changes outlive their callers
                 pass
@@ -318,7 +319,7 @@ async def test_change_that_has_waited_does_not_outlive_the_lock_of_its_block(fil
 
 async def test_held_call_is_refused_after_the_block_of_its_lost_lock_has_ended():
     async def write():
-        assert await errno_of(volume.write_bytes("/f", b"late")) == errno.EBADFD
+        assert await errno_of(write_in_place(volume, "/f", b"late")) == errno.EBADFD
         await volume.mkdir("/next")
 
     async with running() as site, site.opening(MIRRORS["recommended"]) as volume, anyio.create_task_group() as group:
@@ -407,15 +408,15 @@ async def test_inner_mirror_stalls_no_parent_that_has_a_quorum():
         volume = await site.open(spec + volume_block("top", "cluster/afr", BLAME, ["mirror", "second"]))
         await site.during_outage(volume.mkdir("/d"))
         await site.stop("abc")
-        await briefly(volume.write_bytes("/f", b"data"))
+        await briefly(write_in_place(volume, "/f", b"data"))
 
 
 async def test_calls_wait_while_an_outdated_replica_waits_for_its_peer():
     async with running("ab") as site:
         volume = await site.open(mirror(WAIT, hosts="ab"))
-        await volume.write_bytes("/f", b"old")
+        await write_in_place(volume, "/f", b"old")
         await site.stop("a")
-        await volume.write_bytes("/f", b"new")
+        await write_in_place(volume, "/f", b"new")
         await site.stop("b")
         site.network.accept_again("a")
         assert await site.during_outage(volume.read_bytes("/f"), "b") == b"new"

@@ -11,6 +11,7 @@ from tests.support.cases import nightly, soak_except
 from tests.support.layered_mirror import BLOCK_BYTES, LayeredMirror
 from volgraph import nothing_changed
 from volgraph.testing import OK, REPLY_LOST, Phase, failing
+from volgraph.testing.in_place import write_in_place
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
@@ -22,7 +23,7 @@ async def truncate_by_open(vol, _):
 
 
 BY_PATH = {
-    "overwrite": lambda vol, _: vol.write_bytes("/d/f", b"new text"),
+    "overwrite": lambda vol, _: write_in_place(vol, "/d/f", b"new text"),
     "create": lambda vol, _: vol.write_text("/d/new", "new"),
     "open": truncate_by_open,
     "makedirs": lambda vol, _: vol.makedirs("/x/y"),
@@ -65,7 +66,7 @@ async def snapshot(vol):
 async def populate(vol):
     """Return a file that has just been written, and so may hold an eager lock."""
     await vol.mkdir("/d")
-    await vol.write_bytes("/d/f", b"old")
+    await write_in_place(vol, "/d/f", b"old")
     file = await vol.open("/open", "wb")
     await file.write(b"old")
     return file

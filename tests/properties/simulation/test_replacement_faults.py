@@ -9,13 +9,14 @@ import anyio
 import pytest
 
 import volgraph
-from tests.support.cases import nightly_except
+from tests.support.cases import soak_except
 from tests.support.rules import blame_mirror
 from volgraph import nothing_changed, testing
 from volgraph.graph import FOPS
 from volgraph.graph.features import INLINE_BYTES_MAX
 from volgraph.translators import Afr, Distribute, Memory, Trash, Unify
 from volgraph.translators.storage.memory import MemoryStore
+from volgraph.vfs.put import OVERWRITE, Upload
 
 OLD = b"old"
 NEW = {"small": b"new contents", "large": b"n" * (INLINE_BYTES_MAX + 1)}
@@ -30,7 +31,7 @@ STACKS = {
 FAULTS = {"outage": "all", "power-loss": "synced", "partial-power-loss": "subset"}
 """What each fault keeps of the unsynced changes."""
 CASES = [f"{stack} {fault} {size}" for stack in STACKS for fault in FAULTS for size in NEW]
-IN_CI = ("pair outage large", "pair partial-power-loss small", "pool power-loss small")
+IN_CI = ("pair partial-power-loss small", "pool outage large", "pool partial-power-loss small")
 
 
 def counting(bricks, before_each_fop):
@@ -98,10 +99,23 @@ async def interrupted_at(step, stack, keep, data):
     return was_interrupted
 
 
-@pytest.mark.parametrize("case", nightly_except(CASES, ci=IN_CI))
+@pytest.mark.parametrize("case", soak_except(CASES, ci=IN_CI, nightly=[each for each in CASES if "trash" not in each]))
 def test_fault_at_any_fop_leaves_old_or_new_version(case):
     stack, fault, size = case.split()
     step = 0
     while testing.run(lambda step=step: interrupted_at(step, stack, FAULTS[fault], NEW[size]), step).value:
         step += 1
     assert step > 4, "the bricks' fops were not counted"
+
+
+def test_new_file_in_a_pool_is_whole_if_only_the_namespace_is_synced():
+    async def main():
+        names, disk = Memory("names"), Memory("disk")
+        async with volgraph.open(Unify("pool", [disk], namespace=names), seams=testing.simulated(0)) as vol:
+            await Upload(vol, "/f", policy=OVERWRITE).store_bytes(b"new")
+            disk.crash("synced")
+            disk.restart()
+            await anyio.sleep(5)
+            assert await vol.read_bytes("/f") == b"new"
+
+    testing.run(main, 0)

@@ -13,6 +13,7 @@ from tests.support.cases import nightly, soak
 from tests.support.rules import blame_mirror
 from tests.support.simulation.quorum import Quorum, broken
 from volgraph.testing import CheckFailed, SimLivelock, _options, check_consistency, scenes
+from volgraph.testing.in_place import write_in_place
 from volgraph.testing.simulation.consistency import perform
 from volgraph.testing.simulation.outcomes import Done, wrong
 from volgraph.testing.simulation.scene import read, text_of
@@ -267,7 +268,7 @@ class SingleDiskStore:
         self.disk = disks[0]
 
     async def put(self, key, value):
-        await self.disk.write_bytes(key, value)
+        await write_in_place(self.disk, key, value)
         await self.disk.fsync(key)
         await self.disk.fsync("/")
 

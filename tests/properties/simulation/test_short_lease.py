@@ -7,6 +7,7 @@ import volgraph
 from tests.support.simulation.file_locks import PATH, locking_clients
 from tests.support.simulation.silence import briefly
 from volgraph.graph import children_first
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Client, Memory, Server, Shard, Trash, Unify
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -33,7 +34,7 @@ async def test_silent_client_stops_other_writers_for_at_most_five_seconds(names,
                     cluster.network.freeze("x", 8)
                 for server in names if how == "cut off" else ():
                     cluster.network.partition("x", server)
-                assert 2 < await seconds_of(y.write_bytes(PATH, b"y")) <= SECONDS_MAX
+                assert 2 < await seconds_of(write_in_place(y, PATH, b"y")) <= SECONDS_MAX
                 await briefly(y.write_bytes(f"/y{phase}", b""))
                 cluster.network.mend()
                 await anyio.sleep(15)
@@ -52,7 +53,7 @@ async def test_explicit_timeout_and_blame_rules_keep_their_lease(options, lease)
     async with locking_clients("xy", **options) as (cluster, (x, y)), x.open(PATH, "r+b") as file:
         await file.pwrite(b"x", 0)
         cluster.network.freeze("x", 40)
-        assert lease <= await seconds_of(y.write_bytes(PATH, b"y")) < 1.6 * lease
+        assert lease <= await seconds_of(write_in_place(y, PATH, b"y")) < 1.6 * lease
         file.drop()
 
 
@@ -126,7 +127,7 @@ async def test_client_that_loses_its_lease_between_calls_sees_no_error(seconds, 
         await file.pwrite(b"x", 0)
         async with anyio.create_task_group() as tasks:
             cluster.network.freeze("x", seconds)
-            tasks.start_soon(y.write_bytes, PATH, b"y")
+            tasks.start_soon(write_in_place, y, PATH, b"y")
             await anyio.sleep(seconds + 1)
             await CALLS[call](x, file)
         await file.fsync()
@@ -139,7 +140,7 @@ async def test_client_behind_silent_links_sees_no_error_once_it_reconnects(quoru
         await file.pwrite(b"x", 0)
         for server in "abc":
             cluster.network.partition("x", server)
-        await y.write_bytes(PATH, b"y")
+        await write_in_place(y, PATH, b"y")
         cluster.network.mend()
         await anyio.sleep(pause)
         await CALLS[call](x, file)

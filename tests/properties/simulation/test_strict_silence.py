@@ -14,6 +14,7 @@ from tests.support.simulation.silence import TIMEOUT, briefly, servers
 from volgraph.admin import LocalAdmin
 from volgraph.graph import ROOT_GFID, Call, Fd, Flock, Loc, LockCommand, State
 from volgraph.testing import simulated
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Memory
 from volgraph.translators.cluster.afr.strict.holds import DOMAIN, Hold
 
@@ -68,7 +69,7 @@ async def test_only_first_call_waits_whether_server_resumes_or_is_disconnected(s
             await briefly(log.write(b"-"))
             for number in range(5):
                 await briefly(log.write(b"%d" % number), TIMEOUT / 2)
-                await briefly(volume.write_bytes("/new", b"%d" % number), TIMEOUT / 2)
+                await briefly(write_in_place(volume, "/new", b"%d" % number), TIMEOUT / 2)
                 await briefly(volume.rename("/new", "/latest"), TIMEOUT / 2)
                 await anyio.sleep(seconds / 5)
         await cluster.converge()
@@ -291,7 +292,7 @@ async def test_graph_closes_briefly_while_replica_is_fenced():
             await anyio.sleep(6)
             await volume.write_bytes("/f", b"old")
             cluster.network.partition("x", "a")
-            await volume.write_bytes("/f", b"new")
+            await write_in_place(volume, "/f", b"new")
             start = anyio.current_time()
         assert anyio.current_time() - start < 2
         del cluster.mirrors["x"]
@@ -306,7 +307,7 @@ async def test_mirror_above_stays_complete_while_inner_replica_is_fenced():
             await anyio.sleep(6)
             await volume.write_bytes("/f", b"old")
             cluster.network.freeze("a", 4)
-            await briefly(volume.write_bytes("/f", b"new"))
+            await briefly(write_in_place(volume, "/f", b"new"))
             assert (await outer.pending()).clean
             await cluster.converge()
         assert cluster.bricks["a"].image()["/f"].content == b"new"

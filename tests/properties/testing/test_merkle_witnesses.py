@@ -11,6 +11,7 @@ import volgraph
 from tests.proofs.merkle import CHUNK_BYTES, OBJECTS_GFID, Merkle, factory
 from tests.proofs.merkle_bugs import BUGS
 from volgraph.graph import EVERYTHING, ChildDown, ChildUp, ParentUp, State, Translator, fail
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Memory
 
 
@@ -115,7 +116,7 @@ def creates_head(fop, args):
 
 async def many_overwrites(cluster):
     one = await cluster.client()
-    await one.vol.write_bytes("/f", b"--")
+    await write_in_place(one.vol, "/f", b"--")
     for number in range(12):
         await one.write("/f", b"%02d" % number)
         await one.expect("/f", b"%02d" % number)
@@ -123,7 +124,7 @@ async def many_overwrites(cluster):
 
 async def two_failed_changes_on_different_bricks(cluster):
     one = await cluster.client()
-    await one.vol.write_bytes("/f", b"0")
+    await write_in_place(one.vol, "/f", b"0")
     with one.failing("ab", creates_head), contextlib.suppress(OSError):
         await one.write("/f", b"1", "ab")
     one.reach("ab")
@@ -137,7 +138,7 @@ async def two_failed_changes_on_different_bricks(cluster):
 
 async def repeated_write_then_power_loss(cluster):
     one = await cluster.client()
-    await one.vol.write_bytes("/f", b"old")
+    await write_in_place(one.vol, "/f", b"old")
 
     def syncs_objects(fop, args):
         return fop == "fsyncdir" and args[0].gfid == OBJECTS_GFID
@@ -161,7 +162,7 @@ async def idle_directory_through_two_collections(cluster):
 
 async def reconnect_before_the_head_is_written(cluster):
     one, two = await cluster.client(), await cluster.client()
-    await one.vol.write_bytes("/f", b"old")
+    await write_in_place(one.vol, "/f", b"old")
     one.reach("ab")
     paused, resume = asyncio.Event(), asyncio.Event()
 
@@ -187,7 +188,7 @@ async def reconnect_before_the_head_is_written(cluster):
 
 async def two_full_disks_then_the_third_is_lost(cluster):
     one = await cluster.client()
-    await one.vol.write_bytes("/f", b"old")
+    await write_in_place(one.vol, "/f", b"old")
     allowed = [b"new"]
     with one.failing("bc", lambda fop, args: fop == "writev", code=errno.ENOSPC):
         try:
@@ -201,13 +202,13 @@ async def two_full_disks_then_the_third_is_lost(cluster):
 async def file_with_equal_chunks(cluster):
     one = await cluster.client()
     data = bytes(2 * CHUNK_BYTES) + b"tail"
-    await one.vol.write_bytes("/f", data)
+    await write_in_place(one.vol, "/f", data)
     await one.expect("/f", data)
 
 
 async def append_whose_head_reaches_one_brick(cluster):
     one = await cluster.client()
-    await one.vol.write_bytes("/f", b"1")
+    await write_in_place(one.vol, "/f", b"1")
     with one.failing("bc", creates_head, times=2), contextlib.suppress(OSError):
         await one.write("/f", b"2", "ab")
     await one.expect("/f", b"1", b"12")

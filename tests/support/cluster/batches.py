@@ -10,6 +10,7 @@ from unittest import mock
 from tests.support.cluster.strict_healing import strict_volume
 from tests.support.simulation.batches import small_batches
 from volgraph.testing import OK, REQUEST_LOST
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators.cluster.afr.strict.batches import Batch
 from volgraph.translators.storage.memory import MemoryStore
 
@@ -45,7 +46,7 @@ async def stores_after(start):
             await s.vol.put(path, b"old" * 10)
         await s.cut("c" if start == "outage" else "")
         for path, data in CONTENTS.items():
-            await s.vol.write_bytes(path, data)
+            await write_in_place(s.vol, path, data)
             await s.vol.fsync(path)
         for brick in s.bricks.values() if start == "power cut" else ():
             brick.crash("synced")

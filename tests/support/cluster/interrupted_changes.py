@@ -11,6 +11,7 @@ from tests.support.rules import blame_mirror
 from volgraph import testing
 from volgraph.graph import Graph
 from volgraph.graph.host import errorcode
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Client, Memory, Server
 
 
@@ -18,7 +19,10 @@ async def try_step(vol, step):
     """Run a step. Return True on success, the errno's name for EIO, ENOTCONN and ESTALE, and otherwise False."""
     name, *paths = step.split()
     try:
-        await getattr(vol, name)(*[f"/{path}" for path in paths], *[b"new"] * (name == "write_bytes"))
+        if name == "write_bytes":
+            await write_in_place(vol, f"/{paths[0]}", b"new")
+        else:
+            await getattr(vol, name)(*[f"/{path}" for path in paths])
     except OSError as error:
         return errorcode[error.errno] if error.errno in (errno.EIO, errno.ENOTCONN, errno.ESTALE) else False
     return True

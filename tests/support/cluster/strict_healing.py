@@ -8,6 +8,7 @@ import attrs
 
 import volgraph
 from volgraph.testing import OK, FaultInjector, failing
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Memory
 from volgraph.translators.storage.memory import MemoryStore
 
@@ -79,7 +80,7 @@ async def populate(vol):
 
 async def change(vol):
     """Change a populated volume in every way."""
-    await vol.write_bytes("/f", b"newer")
+    await write_in_place(vol, "/f", b"newer")
     await vol.unlink("/d/g")
     await vol.makedirs("/x/y")
     await vol.write_bytes("/x/y/z", b"new")
@@ -89,9 +90,9 @@ async def change(vol):
 
 async def leave_only_partial_copies(s):
     """Make a the only complete copy of /f in the newest term. That on b is partial, and c has an older one."""
-    await s.vol.write_bytes("/f", b"old")
+    await write_in_place(s.vol, "/f", b"old")
     await s.cut("c")
-    await s.vol.write_bytes("/f", b"acknowledged")
+    await write_in_place(s.vol, "/f", b"acknowledged")
     s.refuse("b", "writev")
     async with await s.vol.open("/f", "r+b") as file:
         with suppress(OSError):

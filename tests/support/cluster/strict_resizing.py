@@ -10,6 +10,7 @@ import volgraph
 from tests.proofs.mutants.detectors import require
 from tests.support.simulation.silence import Cluster, servers
 from volgraph import testing
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Client
 from volgraph.translators.cluster.afr.strict import reconfigure
 
@@ -93,7 +94,7 @@ async def resizable(members, spare=""):
     async with servers(members + spare) as cluster, AsyncExitStack() as stack:
         mirror = Resizable(cluster, stack)
         async with mirror.opening(members) as volume:
-            await volume.write_bytes("/f", b"old")
+            await write_in_place(volume, "/f", b"old")
         yield mirror
 
 
@@ -120,7 +121,7 @@ async def old_spec_connects_during_accept():
             await mirror.add("abcd", "d")
         async with mirror.opening("abcd", read_subvolume="d") as new:
             await new.remove("/f")
-            await new.write_bytes("/f", b"old")
+            await write_in_place(new, "/f", b"old")
             await anyio.sleep(1)
             await overwrite(old, b"new")
             require(await new.read_bytes("/f") == b"new", "no-stale-reads", "the new replica has missed a write")

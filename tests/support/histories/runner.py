@@ -39,6 +39,7 @@ from tests.support.histories.plans import Freeze, Heal, Kill, Pause, Restart, St
 from volgraph import Volume
 from volgraph.graph.status.tree import with_served
 from volgraph.testing import Tree
+from volgraph.testing.in_place import write_in_place
 from volgraph.vfs.file import File
 
 PING_TIMEOUT = 3.0
@@ -169,7 +170,7 @@ class Runner:
                 async with volume.open(op.path, {"create": "x", "append": "a", "overwrite": "r+"}[op.name]) as file:
                     await file.pwrite(op.data, op.offset)
             case "write":
-                await volume.write_bytes(op.path, op.data)
+                await write_in_place(volume, op.path, op.data)
             case "truncate":
                 await volume.truncate(op.path, op.offset)
             case "mkdir" | "rmdir" | "unlink":

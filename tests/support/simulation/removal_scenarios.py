@@ -25,6 +25,7 @@ from volgraph.graph import (
     XattropKind,
 )
 from volgraph.testing import FaultInjector, run, simulated
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Memory
 
 ZEROS = {"trusted.afr.upper-client-0": bytes(12)}
@@ -142,7 +143,7 @@ def upper_heal_does_not_restore_removed_object(missed, count=2, **options):
             gfid = await gfid_of(top, "/old")
             if missed == "write":
                 async with offline(nodes["b"]):
-                    await vol.write_bytes("/old", b"other")
+                    await write_in_place(vol, "/old", b"other")
                 async with offline(nodes["b2"]):
                     await vol.unlink("/old")
                 await top.heal(gfid)  # the healer had read it from the heal index before the unlink

@@ -8,6 +8,7 @@ from tests.proofs.mutants.detectors import require
 from tests.support.cluster.marks import revert, snapshot
 from tests.support.simulation.marks import small_marks
 from tests.support.simulation.silence import servers
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators.cluster.afr.mirror.membership.generations import FIRST_SECONDS, STRICT_PAUSE_SECONDS
 from volgraph.translators.storage.recent import CHECKPOINT_SECONDS
 
@@ -19,7 +20,7 @@ NEW = {"replaced": b"new", "edited": b"new", "added": b"new", **IDLE}
 async def work(vol, seconds):
     """Keep changing a file outside /d, so that generations and checkpoints pass."""
     for _ in range(int(seconds / 10)):
-        await vol.write_bytes("/busy", b"x")
+        await write_in_place(vol, "/busy", b"x")
         await anyio.sleep(10)
 
 
@@ -42,7 +43,7 @@ def stored(brick):
 async def next_generation(vol):
     """Return just after a generation, so that the next is a whole pause away."""
     await anyio.sleep(2 * STRICT_PAUSE_SECONDS)
-    await vol.write_bytes("/busy", b"x")
+    await write_in_place(vol, "/busy", b"x")
     await anyio.sleep(FIRST_SECONDS + 1)
 
 

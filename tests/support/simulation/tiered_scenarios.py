@@ -18,6 +18,7 @@ from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc, XattropKind, fail
 from volgraph.graph.xdata import DRIFT_KEY, UNCHANGED
 from volgraph.testing import run, simulated
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Memory, Server
 from volgraph.translators.cluster.afr.mirror import scan
 from volgraph.translators.cluster.afr.mirror.changelog import Kind, packed, unpacked
@@ -175,7 +176,7 @@ def stale_subtree_does_not_rename_replaced_file():
             await vol.write_bytes("/job", b"old")
             async with tree.offline("n0"):
                 await vol.unlink("/job")
-                await vol.write_bytes("/job", b"new!")
+                await write_in_place(vol, "/job", b"new!")
             await vol.rename("/job", "/done/job")
             assert (await vol.heal()).clean
             assert await vol.listdir("/done") == ["job"]

@@ -13,6 +13,7 @@ from tests.support.volumes import each_mirror
 from volgraph import Translator, Volume
 from volgraph.admin import admin_of
 from volgraph.testing import FaultInjector
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Memory, Posix
 from volgraph.translators.cluster.afr.default.heal import runner
 from volgraph.translators.storage.memory import MemoryStore
@@ -74,7 +75,7 @@ async def test_healing_one_path_leaves_the_others_pending(anyio_backend: str) ->
         await release_eager_locks(vol)
         b.go_down()
         for path in ("/one", "/two"):
-            await vol.write_bytes(path, b"new")
+            await write_in_place(vol, path, b"new")
         b.come_up()
         await vol.heal("/one")
         pending = await vol.pending()

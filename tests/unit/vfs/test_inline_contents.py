@@ -97,7 +97,7 @@ async def test_only_new_small_file_is_written_with_one_fop() -> None:
 
         await vol.write_bytes("/f", b"two")
         await vol.write_bytes("/long", bytes(INLINE_BYTES_MAX + 1))
-        assert [disk.fops for disk in disks] == [["mknod", "writev", "create", "writev"]] * 2
+        assert [disk.fops for disk in disks] == [["mknod", *["create", "writev"] * 2]] * 2
         assert await vol.read_bytes("/f") == b"two"
 
 

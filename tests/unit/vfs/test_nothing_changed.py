@@ -107,7 +107,7 @@ async def test_attempt_before_estale_counts(fop, method, args):
         raise fail(errno.ENOENT)
 
     def stale():
-        vol.graph.top.open = gone
+        vol.graph.top.open = vol.graph.top.mknod = gone
         raise fail(errno.ESTALE)
 
     async with volgraph.open(Memory("disk")) as vol:

@@ -46,6 +46,7 @@ from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.xdata import CONTENTS_KEY, FRESH_GFID_KEY, IF_TARGET_KEY, LOST_KEY, fresh_gfid_xdata
 from volgraph.translators.common.cluster import first_error, sync_replacement
 from volgraph.translators.common.missed_changes import check_expected, expected_by
+from volgraph.vfs.staging import is_staged
 
 from .attrs import LACKING, NO_SPACE, merged
 from .backlog import (
@@ -574,8 +575,7 @@ async def rename(members: Members, call: Call, old: Loc, new: Loc) -> Renamed:
                 raise each.failure  # an afr above needs the description of the previous object
         if target is not None:
             await follow_open_files(members, target.gfid)
-            if source.data_child is not None:
-                await sync_replacement(source.data_child, members.own_call(), source.iatt, old)
+        await _sync_source(members, source, old, replaces=target is not None)
         ours = {source.gfid} if target is None else {source.gfid, target.gfid}
         await free_names(members, renaming, new, ours)
         await _backlog_rename(members, old, new, source, target)
@@ -586,6 +586,15 @@ async def rename(members: Members, call: Call, old: Loc, new: Loc) -> Renamed:
         return await _move(members, call, old, new, source, target, renaming)
 
     return await change_names(members, (old, new), work)
+
+
+async def _sync_source(members: Members, source: Found, old: Loc, replaces: bool) -> None:
+    """Make the data durable before its new name can be. An upload promises a whole file, even under a free name."""
+    is_upload = is_staged(old.name)
+    if is_upload and source.failure is not None:  # a power loss may have taken its data, so it must replace nothing
+        raise source.failure
+    if source.data_child is not None and (replaces or is_upload):
+        await sync_replacement(source.data_child, members.own_call(), source.iatt, old)
 
 
 async def _stay(members: Members, call: Call, old: Loc, new: Loc, source: Found, target: Found) -> Renamed:

@@ -22,6 +22,7 @@ from tests.support.scenarios.disk_mirrors import (
     unmounted,
     write_replicated,
 )
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr
 
 
@@ -186,7 +187,7 @@ def test_newest_rule_resolves_split_brain_in_one_heal(a: Path, b: Path) -> None:
     write_replicated(a, b, x=b"old")
     for disk, data, time in ((b, b"older", 1_000), (a, b"newer", 2_000)):
         with unmounted(disk), open_disk_mirror(a, b) as vol:
-            vol.write_bytes("/x", data)
+            write_in_place(vol, "/x", data)
             vol.utime("/x", (time, time))
     assert healed_files(a, b, resolve="newest") == {"x": b"newer", "x.conflict-a": b"older"}
 

@@ -17,6 +17,7 @@ from tests.support.scenarios.disk_mirrors import unmounted
 from tests.support.storage.disk_faults import seams_with
 from volgraph.cli.heal_output import obstacles
 from volgraph.sync.volume import VolumeSync
+from volgraph.testing.in_place import write_in_place
 
 
 @pytest.fixture(params=[errno.EBADMSG, errno.EUCLEAN, errno.EIO], ids=errno.errorcode.get)
@@ -131,7 +132,7 @@ def test_damaged_directory_does_not_block_other_heals(disk: DamagedDisk, a: Path
     with opened(disk, a, b) as vol:
         vol.write_bytes("/d/inside", b"new")
         vol.mkdir("/d/sub")
-        vol.write_bytes("/x", b"new")
+        write_in_place(vol, "/x", b"new")
         assert heal_failures(vol).keys() >= {"/d"}
     a.rename(a.with_name("away"))
     with opened(disk, a, b) as vol:
@@ -151,7 +152,7 @@ def test_third_replica_is_healed_despite_damage_on_second(disk: DamagedDisk, a: 
         vol.write_bytes("/bad", b"old")
     c.rename(tmp_path / "away")
     with opened(disk, a, b, c) as vol:
-        vol.write_bytes("/bad", b"new")
+        write_in_place(vol, "/bad", b"new")
         vol.write_bytes("/other", b"new")
     (tmp_path / "away").rename(c)
     disk.damage(b / "bad")
@@ -195,7 +196,7 @@ def test_stale_replica_is_not_read_when_newest_is_damaged(disk: DamagedDisk, a: 
         vol.write_bytes("/f", b"old")
     offline = a.rename(a.with_name("away"))
     with opened(disk, a, b) as vol:
-        vol.write_bytes("/f", b"newest")
+        write_in_place(vol, "/f", b"newest")
     offline.rename(a)
     disk.damage(b / "f")
     with opened(disk, a, b) as vol:
@@ -247,7 +248,7 @@ def test_unreadable_heal_source_is_reported_as_failing(a: Path, b: Path) -> None
     with opened(disk := DamagedDisk(), a, b) as vol:
         vol.write_bytes("/f", b"old")
     with unmounted(b), opened(disk, a, b) as vol:
-        vol.write_bytes("/f", bytes(range(256)) * 1000)
+        write_in_place(vol, "/f", bytes(range(256)) * 1000)
     disk.add_bad_sector(a / "f")
     with opened(disk, a, b) as vol:
         (problem,) = obstacles(vol.heal(), [])

@@ -28,6 +28,7 @@ from tests.support.scenarios.file_clock import advance_file_clock
 from tests.support.waiting import wait_until
 from volgraph.graph import ROOT_GFID, Call, Loc
 from volgraph.graph.helpers import entries_of
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr
 from volgraph.translators.cluster.afr.default.heal import entry as nameless
 from volgraph.translators.cluster.afr.default.heal import repairs
@@ -305,7 +306,7 @@ def test_removing_old_parent_spares_directory_moved_on_brick(moved: str, new: st
             vol.rmtree("/inbox")
         else:
             with pytest.raises(FileNotFoundError):
-                vol.write_bytes("/inbox/job/x", b"another one")
+                write_in_place(vol, "/inbox/job/x", b"another one")
             vol.rmdir("/inbox")
     assert healed_files(a, b, full=True) == {f"{new}/x": b"photo", f"{new}/y": b"new"}
 
@@ -549,7 +550,7 @@ def test_heal_does_not_overwrite_file_renamed_on_offline_brick(a: Path, b: Path,
     (b / names[0]).rename(b / new)
     with unmounted(b), open_disk_mirror(a, b) as vol:
         for name in names:
-            vol.write_bytes(name, b"new")
+            write_in_place(vol, name, b"new")
     with open_disk_mirror(a, b) as vol:
         assert vol.heal().clean
     assert files(b) == {**dict.fromkeys(names, b"new"), new: old}
@@ -585,7 +586,7 @@ def test_directory_moved_out_of_brick_is_never_written(a: Path, b: Path, listed:
     healed_files(a, b, full=True)
     with open_disk_mirror(a, b) as vol:
         for name in names:
-            vol.write_bytes(name, b"new")
+            write_in_place(vol, name, b"new")
     assert files(archive) == dict.fromkeys(names, b"photo")
     assert healed_files(a, b) == dict.fromkeys(names, b"new")
 

@@ -11,6 +11,7 @@ import pytest
 import volgraph
 from tests.support.mirrors import disk_mirror
 from tests.support.scenarios.file_clock import advance_file_clock
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators.cluster.afr.default.heal.sources import END_BYTES
 from volgraph.translators.common.missed_changes import ALIKE_NS, CLOCKS_DIFFER_NS
 
@@ -113,8 +114,8 @@ def test_edit_on_restored_disk_survives_later_directory_change(a, b, tmp_path):
         vol.write_bytes("/d/untouched", b"v1")
     subprocess.run(["cp", "-a", b, tmp_path / "backup"], check=True)
     with volgraph.open_sync(disk_mirror(a, b)) as vol:
-        vol.write_bytes("/d/edited", b"v2")
-        vol.write_bytes("/d/untouched", b"v2")
+        write_in_place(vol, "/d/edited", b"v2")
+        write_in_place(vol, "/d/untouched", b"v2")
     b.rename(tmp_path / "broken")
     subprocess.run(["cp", "-a", tmp_path / "backup", b], check=True)
     advance_file_clock(CLOCKS_DIFFER_NS + 2 * ALIKE_NS)

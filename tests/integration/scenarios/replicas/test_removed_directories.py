@@ -17,6 +17,7 @@ from tests.support.scenarios.moved_directories import AFTER, BEFORE, change, in_
 from tests.support.storage.bricks import MODES
 from volgraph.graph import Call, Loc
 from volgraph.graph.errors import ReplicasDiffer
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators.cluster.afr.default.heal.inode import forget_moved_out_files
 from volgraph.translators.cluster.afr.default.heal.run import Run
 from volgraph.translators.cluster.afr.mirror.scan import TreeSearch
@@ -87,7 +88,7 @@ def test_directory_copied_with_dirty_flag_heals_and_stays_writable(a, b, name, m
         vol.write_bytes("/up/p/f", b"old")
         move_directory([disk], outside, True)
         assert vol.heal(verify=True).clean
-        vol.write_bytes("/up/p/f", b"new")
+        write_in_place(vol, "/up/p/f", b"new")
     assert files(outside(disk)) == {"f": b"old"}
     assert common_files(a, b)["up/p/f"] == b"new"
 
@@ -125,7 +126,7 @@ def test_brick_detaches_more_moved_directories_than_its_eviction_limit(a, mode):
             vol.write_bytes(f"/up/{name}/f", b"old")
         move_directory([a], outside, True)
         for name in names:
-            vol.write_bytes(f"/up/{name}/f", b"new")
+            write_in_place(vol, f"/up/{name}/f", b"new")
     assert set(files(outside(a)).values()) == {b"old"}
     assert files(a) == {f"up/{name}/f": b"new" for name in names}
 
@@ -202,7 +203,7 @@ def test_failed_tree_search_does_not_clear_blame_of_stale_replica(a, b, c, monke
     with unmounted(c), opened((a, b, c), MODES[0]) as vol:
         vol.write_bytes("/f", b"old")
     with unmounted(b), unmounted(c), opened((a, b, c), MODES[0], quorum_type="none") as vol:
-        vol.write_bytes("/f", b"new")
+        write_in_place(vol, "/f", b"new")
         gfid = vol._wait(vol._wrapped._find, "/f", True).gfid
     with opened((a, b, c), MODES[0]) as vol:
         monkeypatch.setattr(TreeSearch, "find", nowhere)

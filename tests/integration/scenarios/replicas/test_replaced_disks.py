@@ -27,6 +27,7 @@ from volgraph import Health, VolumeSync
 from volgraph.admin import admin_of
 from volgraph.graph import Graph
 from volgraph.graph.status.diagnosis import absences
+from volgraph.testing.in_place import write_in_place
 
 REPLACED = "trusted.afr.mirror.replaced.volgraph-id"
 
@@ -49,7 +50,7 @@ def first_b(a: Path, b: Path) -> Path:
     retired = replace((a, b), b)
     replace((a, b), a)
     with open_disk_mirror(a, b) as vol:
-        vol.write_bytes("/photo", b"NEW")
+        write_in_place(vol, "/photo", b"NEW")
         vol.unlink("/gone")
         vol.unlink("/gone_too")
         assert vol.heal(verify=True).clean
@@ -138,7 +139,7 @@ def save_by_rename(vol: VolumeSync, data: bytes) -> None:
 
 
 @pytest.fixture(
-    params=[lambda vol, data: vol.write_bytes("/photo", data), save_by_rename], ids=["in place", "by rename"]
+    params=[lambda vol, data: write_in_place(vol, "/photo", data), save_by_rename], ids=["in place", "by rename"]
 )
 def only_the_old_disk(request: pytest.FixtureRequest, a: Path, b: Path) -> Path:
     """`a` alone has the new photo. Then `b` alone is mounted, with an empty directory at the place of `a`. Returns the
@@ -176,7 +177,7 @@ def test_newer_file_wins_after_mount_point_was_accepted(a: Path, b: Path, only_t
 def test_file_changed_on_both_disks_keeps_both_versions(a: Path, b: Path, only_the_old_disk: Path) -> None:
     with open_disk_mirror(a, b) as vol:
         assert vol.heal(accept="a").clean
-        vol.write_bytes("/photo", b"today's")
+        write_in_place(vol, "/photo", b"today's")
     put_back(only_the_old_disk, a)
     with open_disk_mirror(a, b) as vol:
         assert vol.heal(accept="a").clean

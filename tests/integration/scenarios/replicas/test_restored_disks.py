@@ -25,6 +25,7 @@ from tests.support.scenarios.disk_mirrors import (
 from tests.support.scenarios.file_clock import SHORT_QUIESCENT_NS, advance_file_clock
 from tests.support.status import findings
 from volgraph.admin import admin_of
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators.cluster.afr.mirror.membership import last_use
 from volgraph.translators.common.missed_changes import ALIKE_NS, CLOCKS_DIFFER_NS
 
@@ -81,7 +82,7 @@ def test_same_backup_can_be_restored_repeatedly(a: Path, b: Path) -> None:
     backup = back_up(b)
     for data in (b"new", b"newer", b"newest"):
         with open_disk_mirror(a, b) as vol:
-            vol.write_bytes("/x", data)
+            write_in_place(vol, "/x", data)
         restore(backup, b)
         with open_disk_mirror(a, b) as vol:
             assert ("rolled-back", "b") in findings(vol.health())

@@ -14,6 +14,7 @@ import pytest
 
 from tests.support.cases import soak
 from tests.support.scenarios.disk_mirrors import conflicts, files, healed_files, open_disk_mirror, unmounted
+from volgraph.testing.in_place import write_in_place
 
 YESTERDAY = time.time() - 86400
 LONGER, SAME_SIZE = b"of today", b"today!"  # compared with the backup
@@ -24,7 +25,7 @@ def backup_during_outage(first: Path, *others: Path) -> Path:
         vol.mkdir("/d")
         vol.write_bytes("/d/x", b"first")
     with unmounted(others[-1]), open_disk_mirror(first, *others) as vol:
-        vol.write_bytes("/d/x", b"backup")
+        write_in_place(vol, "/d/x", b"backup")
         vol.write_bytes("/d/y", b"made meanwhile")
         vol.utime("/d/x", (YESTERDAY, YESTERDAY))
     subprocess.run(["cp", "-a", first / "d", first.with_suffix(".backup")], check=True)
@@ -54,7 +55,7 @@ def test_restored_changelog_does_not_overwrite_newer_data(a, b, c, restore, toda
     backup = backup_during_outage(*disks)
     require_changelog_xattrs(backup / "x")
     with open_disk_mirror(*disks) as vol:
-        vol.write_bytes("/d/x", today)
+        write_in_place(vol, "/d/x", today)
         vol.write_bytes("/d/new", b"new")
     restore(backup, a)
     with open_disk_mirror(*disks) as vol:
@@ -71,7 +72,7 @@ def test_restored_changelog_does_not_overwrite_newer_data(a, b, c, restore, toda
 def test_restored_file_with_identical_data_is_no_conflict(a: Path, b: Path) -> None:
     backup = backup_during_outage(a, b)
     with open_disk_mirror(a, b) as vol:
-        vol.write_bytes("/d/x", b"backup")
+        write_in_place(vol, "/d/x", b"backup")
     restore_as_new_files(backup, a)
     with open_disk_mirror(a, b) as vol:
         assert vol.read_bytes("/d/x") == b"backup"
@@ -83,7 +84,7 @@ def test_genuine_blame_wins_despite_older_mtime(a: Path, b: Path) -> None:
     with open_disk_mirror(a, b) as vol:
         vol.write_bytes("/x", b"first")
     with unmounted(b), open_disk_mirror(a, b) as vol:
-        vol.write_bytes("/x", b"an old photo")
+        write_in_place(vol, "/x", b"an old photo")
         vol.utime("/x", (YESTERDAY, YESTERDAY))
     with open_disk_mirror(a, b) as vol:
         assert vol.read_bytes("/x") == b"an old photo"
@@ -101,7 +102,7 @@ def test_restored_changelog_keeps_current_file_with_earlier_mtime(a, b, c, resto
     backup = backup_during_outage(*disks)
     require_changelog_xattrs(backup / "x")
     with open_disk_mirror(*disks) as vol:
-        vol.write_bytes("/d/x", b"an old photo")
+        write_in_place(vol, "/d/x", b"an old photo")
         vol.utime("/d/x", (1e9, 1e9))
     restore(backup, a)
     with open_disk_mirror(*disks) as vol:

@@ -3,6 +3,7 @@
 import volgraph
 from tests.support.mirrors import disk_mirror
 from tests.support.scenarios.disk_mirrors import unmounted
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Shard
 
 DATA = bytes(range(250)) * 10
@@ -43,7 +44,7 @@ def test_sharded_files_with_equal_first_blocks_still_conflict(a, b):
         vol.write_bytes("/first", DATA)
     for online, offline in ((a, b), (b, a)):
         with unmounted(offline), opened(a, b) as vol:
-            vol.write_bytes("/f", DATA + online.name.encode())
+            write_in_place(vol, "/f", DATA + online.name.encode())
     with opened(a, b) as vol:
         assert vol.heal().split_brain
         assert vol.heal(resolve="source=a").clean

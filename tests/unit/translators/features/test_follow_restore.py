@@ -15,6 +15,7 @@ from tests.support.follow import Site, contents_of, new_disks, populate, tree_of
 from tests.support.rules import blame_mirror
 from volgraph import Translator
 from volgraph.graph import ROOT_LOC, Call, Loc, NewAttributes, ParentUp, fail
+from volgraph.testing.in_place import write_in_place
 from volgraph.testing.runtime.network import simulated
 from volgraph.translators import Memory, Shard, Unify
 from volgraph.translators.common.encryption import new_key_file
@@ -435,7 +436,7 @@ async def test_conflicting_versions_become_conflict_copies(is_recreated, in_pool
         async with volgraph.open(stack(offline), seams=simulated(ord(online))) as volume:
             if is_recreated:
                 await volume.unlink("/f")
-            await volume.write_bytes("/f", online.encode())
+            await write_in_place(volume, "/f", online.encode())
 
     async with site.open_over(stack()) as volume:
         assert notes_of(await volume.restore_offsite()) == [("exists", "/f")]

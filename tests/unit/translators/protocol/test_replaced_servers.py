@@ -16,6 +16,7 @@ from volgraph.daemon.daemon import log_state_changes
 from volgraph.graph import Graph, State
 from volgraph.graph.status.diagnosis import diagnose
 from volgraph.graph.status.problems import Impact
+from volgraph.testing.in_place import write_in_place
 from volgraph.text import SpecWords
 from volgraph.translators import Client, Memory, Server
 from volgraph.translators.cluster.afr.mirror.membership import clients
@@ -79,7 +80,7 @@ async def test_replacement_is_refused_while_client_uses_old_server(monkeypatch: 
                 patch.setattr(clients, "RETRY_SECONDS", 0.01)
                 await admin.heal(accept="b")
             assert caught.value.errno == errno.EBUSY
-            await overlooked.write_bytes("/f", b"two")
+            await write_in_place(overlooked, "/f", b"two")
 
             await old.stop()
             await admin.heal(accept="b")

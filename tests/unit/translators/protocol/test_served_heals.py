@@ -15,6 +15,7 @@ from volgraph import Volume
 from volgraph.admin import LocalAdmin, admin_of
 from volgraph.admin.heal import add_restored_entries, entries_only_on
 from volgraph.graph import Graph
+from volgraph.testing.in_place import write_in_place
 from volgraph.testing.runtime.loop import run
 from volgraph.testing.runtime.network import SimNetwork, simulated
 from volgraph.translators import Client, Memory, Server
@@ -55,7 +56,7 @@ def test_many_files_are_healed_over_the_wire(backend: str) -> None:
             network.cut("client", "host-b")
             await anyio.sleep(1)
             for number in range(FILES):
-                await vol.write_bytes(f"/old{number}", b"missed by b")
+                await write_in_place(vol, f"/old{number}", b"missed by b")
                 await vol.write_bytes(f"/new{number}", b"missed by b, too")
             network.mend()
             assert await vol.graph.up(10)
@@ -81,7 +82,7 @@ def test_new_replica_is_refused_while_client_with_old_spec_runs(backend: str) ->
                     with pytest.raises(OSError, match="another client uses a and may not know replica c") as caught:
                         await new.heal(accept="c")
                     assert caught.value.errno == errno.EBUSY
-                await old.write_bytes("/f", b"two")
+                await write_in_place(old, "/f", b"two")
             async with client(network, "abc") as new:
                 assert (await new.heal(accept="c")).clean
                 assert bricks[2].image() == bricks[0].image()
@@ -101,11 +102,11 @@ def test_replica_in_use_by_another_client_cannot_be_forgotten(backend: str) -> N
                     with pytest.raises(OSError, match=r"replica c is in use") as caught:
                         await admin_of(old.graph).forget("c")
                     assert caught.value.errno == errno.EBUSY
-                await present.write_bytes("/f", b"two")
+                await write_in_place(present, "/f", b"two")
                 assert bricks[2].image() == bricks[0].image()
             async with client(network, "ab", "one") as one, client(network, "ab", "two") as two:
                 await admin_of(one.graph).forget("c")
-                await two.write_bytes("/f", b"three")
+                await write_in_place(two, "/f", b"three")
 
     run(main, 1, backend)
 
@@ -175,13 +176,13 @@ def test_new_replica_is_accepted_if_running_clients_know_it(backend: str) -> Non
             async with client(network, "ab") as old:
                 await old.write_bytes("/f", b"one")
             async with client(network, "abc", "other program") as other:
-                await other.write_bytes("/f", b"two")
+                await write_in_place(other, "/f", b"two")
                 network.cut("other program", "host-a")  # it registers again when it reconnects
                 assert await other.graph.up(10)
                 await anyio.sleep(20)
                 async with client(network, "abc") as new:
                     assert (await new.heal(accept="c")).clean
-                await other.write_bytes("/f", b"three")
+                await write_in_place(other, "/f", b"three")
                 await other.write_bytes("/g", b"g")
                 await anyio.sleep(20)
                 assert not other.status().health
@@ -222,7 +223,7 @@ def test_client_with_old_spec_quarantines_returning_replaced_server(backend: str
             await anyio.sleep(60)
             async with with_successor(network) as other:
                 assert (await other.heal(accept="b")).clean
-                await other.write_bytes("/f", b"new")
+                await write_in_place(other, "/f", b"new")
             await anyio.sleep(15)
 
             reach(network, "b")

@@ -12,6 +12,7 @@ from tests.support.rules import blame_mirror
 from tests.support.status import health_of
 from volgraph import Volume
 from volgraph.graph import Call, Entries, Entry, Graph, Xattrs
+from volgraph.testing.in_place import write_in_place
 from volgraph.testing.runtime.loop import run
 from volgraph.testing.runtime.network import SimNetwork, simulated
 from volgraph.translators import Afr, Client, Memory, Server
@@ -58,11 +59,11 @@ def test_mirror_of_served_mirrors_heals_after_partition(backend: str) -> None:
         ):
             await one.write_bytes("/x", b"one")
             await one.write_bytes("/removed", b"known to both")
-            await two.write_bytes("/x", b"two")  # the first client must give up the lock that it keeps
+            await write_in_place(two, "/x", b"two")  # the first client must give up the lock that it keeps
             network.partition("one", "there")
             network.cut("one", "there")
             await anyio.sleep(1)
-            await one.write_bytes("/x", b"missed there")
+            await write_in_place(one, "/x", b"missed there")
             await one.write_bytes("/y", b"missed, too")
             await one.unlink("/removed")
             network.mend()

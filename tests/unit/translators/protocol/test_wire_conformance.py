@@ -8,6 +8,7 @@ from volgraph import Volume
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Graph, Loc
 from volgraph.testing.conformance.catalog import contracts
 from volgraph.testing.conformance.harness import Contract
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Memory
 
 pytestmark = pytest.mark.anyio
@@ -38,7 +39,7 @@ async def test_each_readdirp_page_has_current_attributes() -> None:
         await graph.top.opendir(Call(), ROOT_LOC, fd)
         (first,) = (await graph.top.readdirp(Call(), fd, 1, 0)).entries
         for name in "ab":
-            await volume.write_bytes(name, b"newer")
+            await write_in_place(volume, name, b"newer")
         (second,) = (await graph.top.readdirp(Call(), fd, 1, first.offset)).entries
         assert second.iatt is not None
         assert second.iatt.size == 5

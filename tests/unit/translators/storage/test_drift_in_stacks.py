@@ -14,6 +14,7 @@ from volgraph.graph.xdata import CHANGED, DRIFT_KEY, UNCHANGED
 from volgraph.testing import SimNetwork, run, simulated
 from volgraph.testing.conformance.contents import drift
 from volgraph.testing.conformance.harness import Broken
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Client, Distribute, Memory, PassThrough, Server, Shard, Unify
 from volgraph.translators.features.shard import shard
 
@@ -87,7 +88,7 @@ def test_direct_clients_write_to_served_replica_is_drift() -> None:
         await tree.vol.write_bytes("/f", b"data")
         assert await drift_of(served) == UNCHANGED
         async with volgraph.open(tree.client("leaf"), seams=simulated(1, "other", tree.network)) as vol:
-            await vol.write_bytes("/f", b"an edit")
+            await write_in_place(vol, "/f", b"an edit")
         assert await drift_of(served) == CHANGED
 
     run_scenario(scenario)
@@ -103,7 +104,7 @@ def test_write_by_client_attached_below_served_mirror_is_drift() -> None:
         for volume, data, expected in (("mirror", b"data", UNCHANGED), ("leaf", b"an edit", CHANGED)):
             client = Client("client", remote_host="server", remote_port=PORT, remote_subvolume=volume)
             async with volgraph.open(client, wait=60, seams=simulated(1, volume, tree.network)) as vol:
-                await vol.write_bytes("/f", data)
+                await write_in_place(vol, "/f", data)
             assert await drift_of(leaf) == expected
 
     run_scenario(scenario)

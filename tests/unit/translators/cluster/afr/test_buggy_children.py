@@ -12,6 +12,7 @@ from tests.support.rules import blame_mirror
 from volgraph import Translator
 from volgraph.graph import ROOT_LOC, Call, Fd, Flock, Loc, LockCommand, LockType
 from volgraph.testing import run
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Memory
 from volgraph.translators.cluster.distribute.locks import layout_lock, locked
 
@@ -112,7 +113,7 @@ def test_bug_in_transaction_lock_call_does_not_block_next_change(kind, at):
             await anyio.sleep(10)
             assert [disk.locks.held for disk in disks] == [0, 0, 0]
             with anyio.fail_after(10):
-                await volume.write_bytes("/f", b"two")
+                await write_in_place(volume, "/f", b"two")
 
     run(main, seed=0)
 

@@ -10,6 +10,7 @@ from tests.support.cluster.bench import FaultyLink
 from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Loc, XattropKind
 from volgraph.testing import run, simulated
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Memory
 from volgraph.translators.cluster.afr.mirror.changelog import Kind, packed
 from volgraph.translators.cluster.afr.mirror.superblock import FIELDS, IDENTITY, keys, parse_key
@@ -70,7 +71,7 @@ def test_stored_blame_against_a_replica_named_dirty_still_counts(renamed):
         async with open_mirror("m", stores, 1) as vol:
             await vol.write_bytes("/f", b"the old and longer text")
         async with volgraph.open(brick := Memory("clean", store=stores["clean"])) as vol:
-            await vol.write_bytes("/f", b"new")
+            await write_in_place(vol, "/f", b"new")
             loc = Loc((await brick.lookup(Call(), Loc(parent=ROOT_GFID, name=b"f"))).iatt.gfid)
             await brick.xattrop(Call(), loc, XattropKind.ADD_ARRAY, {"trusted.afr.dirty": packed(Kind.DATA, 1)})
         async with open_mirror("m", {"clean": stores["clean"], renamed: stores["dirty"]}, 2) as vol:

@@ -12,6 +12,7 @@ from volgraph.graph.linking import render
 from volgraph.graph.status import SPEC, Code
 from volgraph.graph.status.text import remedies_of
 from volgraph.sharing.fingerprint import described
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Client, Memory, Server, Trace, Trash, Unify
 from volgraph.translators.cluster.afr.mirror.mode import GLUSTERFS_KEYS, Obstacle, Reason
 from volgraph.translators.cluster.afr.mirror.quorum import Quorum
@@ -298,7 +299,7 @@ async def test_sign_of_glusterfs_puts_a_condition_on_the_conversion(key):
 async def test_stored_pair_fails_over_with_the_option_that_its_hint_names(offline):
     async with volgraph.open(mirror := Afr("m", await used_bricks(), quorum_type="none")) as vol:
         mirror.children[offline].crash()
-        await vol.write_bytes("/f", b"new")
+        await write_in_place(vol, "/f", b"new")
 
         assert await vol.read_bytes("/f") == b"new"
 

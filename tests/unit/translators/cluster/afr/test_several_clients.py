@@ -7,6 +7,7 @@ import pytest
 
 from tests.support.cluster.shared_mirror import BLOCK_BYTES, STACKS, shared_mirror
 from volgraph.testing import OK, REPLY_LOST, failing
+from volgraph.testing.in_place import write_in_place
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
@@ -16,7 +17,7 @@ WHOLE_OR_ABSENT = (b"first\nlast\n", b"first\n" + FAILED + b"last\n")
 
 async def create(client, files):
     for path, data in files.items():
-        await client.vol.write_bytes(path, data)
+        await write_in_place(client.vol, path, data)
     await anyio.sleep(5)
 
 
@@ -41,7 +42,7 @@ async def test_lock_holder_sees_write_that_its_read_replica_missed(stack, locked
 
         await one.cut("a")
         async with await one.vol.open(locked, "r+") as file, file.lock():
-            await one.vol.write_bytes("/data", b"newer")
+            await write_in_place(one.vol, "/data", b"newer")
 
         async with lock.lock():
             assert await data.pread(9, 0) == b"newer"

@@ -20,6 +20,7 @@ from tests.support.status import findings
 from volgraph import Translator, Volume
 from volgraph.admin import admin_of
 from volgraph.graph import ROOT_LOC
+from volgraph.testing.in_place import write_in_place
 from volgraph.testing.runtime.loop import run
 from volgraph.translators import Afr, Posix, Unify
 from volgraph.translators.cluster.unify.generation import FIRST_SECONDS, Generations
@@ -45,7 +46,7 @@ def mirror_of_members(root: Path, names: str) -> Afr:
 async def write(spec: Unify | Afr, **files: bytes) -> None:
     async with volgraph.open(spec) as vol:
         for name, data in files.items():
-            await vol.write_bytes(name.replace("_", "."), data)
+            await write_in_place(vol, name.replace("_", "."), data)
 
 
 async def adopt(spec: Unify) -> None:
@@ -79,7 +80,7 @@ async def test_restored_disk_is_quarantined_until_accepted(tmp_path: Path) -> No
     swap(tmp_path, "b")
     async with volgraph.open(pool(tmp_path)) as vol:
         assert await error_of(vol.read_bytes("x.b")) == errno.ENOTCONN
-        await vol.write_bytes("x.a", b"goes on")
+        await write_in_place(vol, "x.a", b"goes on")
         assert "accept SPEC b" in (await vol.health()).commands[0].line
 
     swap(tmp_path, "b")
@@ -292,7 +293,7 @@ async def test_stale_copy_under_old_name_is_adopted_as_separate_file(tmp_path: P
     async with volgraph.open(spec := pool(tmp_path)) as vol:
         await vol.rename("scan.b", "final.a")
         assert (await pool_admin.balance(spec)).files == 1
-        await vol.write_bytes("final.a", current)
+        await write_in_place(vol, "final.a", current)
     swap(tmp_path, "b")
     before = (tmp_path / "b/scan.b").stat()
     async with volgraph.open(pool(tmp_path)) as vol:
@@ -320,13 +321,13 @@ async def test_resolving_duplicate_applies_to_all_its_hard_links(tmp_path: Path,
         await vol.link(old, link)
         await pool_admin.drain(spec, "b")
         await pool_admin.undo_drain(spec, "b")
-        await vol.write_bytes(old, b"second")
+        await write_in_place(vol, old, b"second")
     swap(tmp_path, "b")
     async with volgraph.open(pool(tmp_path)) as vol:
         await admin_of(vol.graph).accept("b")
         assert not await admin_of(vol.graph).check(old, keep="b")
         assert on_disk(tmp_path / "a") == {"d"}
-        await vol.write_bytes(link, b"third")
+        await write_in_place(vol, link, b"third")
         await vol.unlink(old)
         assert await vol.read_bytes(link) == b"third"
 

@@ -21,6 +21,7 @@ from volgraph.graph.net.base import Connection
 from volgraph.graph.status import remedies_of
 from volgraph.opening import Opened, fetched
 from volgraph.sharing.fingerprint import described, difference
+from volgraph.testing.in_place import write_in_place
 from volgraph.testing.runtime.loop import run
 from volgraph.testing.runtime.network import SimNetwork, simulated
 from volgraph.text import SpecWords
@@ -395,8 +396,8 @@ def test_outer_mirror_reports_changes_by_other_cluster_clients(backend: str) -> 
                     await mirror.write_bytes(f"/{name}", b"old")
                     await mirror.utime(f"/{name}", (1e9, 1e9))
                 await anyio.sleep(60)
-                await other.write_bytes("/edited", b"new")
-                await other.write_bytes("/shortened", b"o")
+                await write_in_place(other, "/edited", b"new")
+                await write_in_place(other, "/shortened", b"o")
                 await other.unlink("/removed")
                 await anyio.sleep(60)
                 assert await mirror.read_bytes("/edited") == b"new"

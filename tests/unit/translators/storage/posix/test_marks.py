@@ -19,6 +19,7 @@ from volgraph import Volume
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Gfid, Graph, Loc, fail
 from volgraph.graph.runtime import seams
 from volgraph.graph.xdata import AWAITED_KEY, MARKS_KEY, RELEASE_KEY, SEAL_KEY, SUSPECT_KEY
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Memory, Posix
 from volgraph.translators.storage import recent
 from volgraph.translators.storage.memory import MemoryStore
@@ -84,7 +85,7 @@ class Site:
         return self
 
     async def write(self, vol, name):
-        await vol.write_bytes(f"/{name}", b"data")
+        await write_in_place(vol, f"/{name}", b"data")
         self.gfids[name] = (await vol.graph.top.lookup(Call(), Loc(parent=ROOT_GFID, name=name.encode()))).iatt.gfid
 
     async def unverified(self):
@@ -249,7 +250,7 @@ async def test_change_succeeds_if_its_mark_fails(site, call, code):
     await site.fill()
     async with site.until_power_loss() as (vol, _):
         site.disk.failing = {call: code}
-        await vol.write_bytes("/old", b"newer")
+        await write_in_place(vol, "/old", b"newer")
 
     assert (site.directory / "old").read_bytes() == b"newer"
     assert await site.unverified() == ALL
@@ -272,7 +273,7 @@ async def test_copy_is_not_changed_if_the_marks_cannot_be_voided_either(site):
     await site.fill()
     async with site.opened() as (vol, _):
         site.disk.failing = dict.fromkeys(("pwrite", "ftruncate"), errno.EIO)
-        await vol.write_bytes("/old", b"newer")
+        await write_in_place(vol, "/old", b"newer")
 
     assert (site.directory / "old").read_bytes() == b"data"
 

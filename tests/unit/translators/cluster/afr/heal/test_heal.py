@@ -12,6 +12,7 @@ from tests.support.cluster.bench import Bench, afr_of, heal_and_check, mirror
 from tests.support.rules import blame_mirror
 from tests.support.status import messages
 from volgraph.graph import Loc, NewAttributes, fail
+from volgraph.testing.in_place import write_in_place
 from volgraph.testing.runtime.loop import BACKENDS, run
 from volgraph.testing.sweeps.injection import REPLY_LOST, Fate, FaultInjector, Phase, Where, failing
 from volgraph.translators import Memory
@@ -204,7 +205,7 @@ def test_background_heal_repairs_missed_write_without_reconnect(backend: str, fa
             await volume.write_bytes("f", b"old")
             await anyio.sleep(60)
             children[1].fates = {Where(Phase.OP): fault}
-            await volume.write_bytes("f", b"new")
+            await write_in_place(volume, "f", b"new")
             assert not (await volume.pending()).clean
             children[1].fates = {}
             await anyio.sleep(60)

@@ -10,6 +10,7 @@ from tests.support.cluster.bench import afr_of
 from tests.support.cluster.identity_bench import blank_stores, mirror_of_stores
 from tests.support.mirrors import disk_mirror
 from volgraph.graph import Graph
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr
 from volgraph.translators.cluster.afr.mirror.superblock import ResyncMarker
 
@@ -30,7 +31,7 @@ async def root(tmp_path: Path) -> Path:
         await volume.write_bytes("/f", b"old")
     (tmp_path / "b").rename(tmp_path / "away")
     async with volgraph.open(without_healer(tmp_path)) as volume:
-        await volume.write_bytes("/f", b"new")
+        await write_in_place(volume, "/f", b"new")
     (tmp_path / "away").rename(tmp_path / "b")
     return tmp_path
 

@@ -6,6 +6,7 @@ import volgraph
 from tests.support.cluster.bench import FaultyLink
 from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Entry, Fd, Translator
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Memory
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -53,10 +54,10 @@ async def test_readdirp_omits_attributes_where_replicas_differ(anyio_backend: st
             await volume.write_bytes(f"/{name}", b"text")
     async with volgraph.open(blame_mirror("mirror", (links := reopened(a, b)), self_heal_daemon=False)) as volume:
         links[1].go_down()
-        await volume.write_bytes("/missed", b"TEXT")
+        await write_in_place(volume, "/missed", b"TEXT")
         await volume.write_bytes("/new", b"text")
     async with volgraph.open(Memory("b", store=b.store)) as volume:
-        await volume.write_bytes("/edited", b"longer text")
+        await write_in_place(volume, "/edited", b"longer text")
     async with volgraph.open(blame_mirror("mirror", reopened(a, b), self_heal_daemon=False)) as volume:
         found = await listed(volume.graph.top)
         assert {each.name for each in found} == {b"good", b"missed", b"edited", b"new"}
@@ -71,7 +72,7 @@ async def test_readdirp_detects_out_of_band_edit_of_cached_file(anyio_backend: s
         top = volume.graph.top
         assert all(each.iatt is not None for each in await listed(top))
         async with volgraph.open(Memory("person", store=b.store)) as disk:
-            await disk.write_bytes("/edited", b"longer text")
+            await write_in_place(disk, "/edited", b"longer text")
         assert [each.name for each in await listed(top) if each.iatt is None] == [b"edited"]
 
 
@@ -83,7 +84,7 @@ async def test_readdirp_never_returns_attributes_from_stale_replica(anyio_backen
         async with volgraph.open(blame_mirror("mirror", links, self_heal_daemon=False)) as volume:
             await volume.write_bytes("/f", b"text")
             links[stale].go_down()
-            await volume.write_bytes("/f", b"longer text")
+            await write_in_place(volume, "/f", b"longer text")
             links[stale].come_up()
             await volume.stat("/f")
             (entry,) = await listed(volume.graph.top)
@@ -106,7 +107,7 @@ async def test_readdirp_on_glusterfs_volume_queries_one_replica_unless_blamed(an
             assert sorted("readdirp" in link.received for link in links) == [False, True]
 
             links[stale].go_down()
-            await volume.write_bytes("/7", b"longer text")
+            await write_in_place(volume, "/7", b"longer text")
             links[stale].come_up()
             (seventh,) = [each for each in await listed(volume.graph.top, 2000) if each.name == b"7"]
             assert seventh.iatt is None or seventh.iatt.size == 11

@@ -13,6 +13,7 @@ from volgraph import HealReport, Volume
 from volgraph.graph import Call, Fd, Loc, NewAttributes, Translator
 from volgraph.graph.xdata import BASELINE_KEY, OUT_OF_BAND
 from volgraph.testing import run, simulated
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Memory, Unify
 from volgraph.translators.cluster.afr.default.heal import sources as examining
 from volgraph.translators.storage.memory import MemoryStore
@@ -198,7 +199,7 @@ def test_edit_is_split_brain_after_power_loss_reverts_baseline() -> None:
     """The baseline is older than the file, and must not make an old copy win."""
 
     async def scenario(disks: Disks) -> None:
-        await disks.vol.write_bytes("/x", b"today")
+        await write_in_place(disks.vol, "/x", b"today")
         await anyio.sleep(60)
         assert (await disks.scrub()).clean
         for brick in disks.bricks:

@@ -8,6 +8,7 @@ import pytest
 
 from tests.support.cluster.strict_healing import new_stores, strict_volume
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Flock, Gfid, Loc, LockCommand
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators.cluster.afr.mirror.superblock import UNDECIDED_MAX, History, Root
 from volgraph.translators.cluster.afr.strict import conflict_record
 from volgraph.translators.cluster.afr.strict.conflict_record import may_count_votes, read_record, record_tie
@@ -25,7 +26,7 @@ def three_slots(monkeypatch):
 
 async def tie(s, name):
     """Leave a file as the heal of a tie does: only b is good, and c is a clone of a."""
-    await s.vol.write_bytes(f"/{name}", b"good")
+    await write_in_place(s.vol, f"/{name}", b"good")
     await s.afr.rest()
     gfid = (await s.bricks["a"].lookup(Call(), Loc(parent=ROOT_GFID, name=name.encode()))).iatt.gfid
     for replica in "ac":

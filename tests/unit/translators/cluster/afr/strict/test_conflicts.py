@@ -8,6 +8,7 @@ import pytest
 from tests.support.cluster.strict_healing import leave_only_partial_copies, new_stores, populate, strict_volume
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc, host
 from volgraph.graph.admin import Membership, find
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators.cluster.afr.strict.rules import Record
 from volgraph.translators.common.parking import RECORD_KEY
 
@@ -125,7 +126,7 @@ async def test_status_recommends_the_partial_copy_of_the_newest_term(data, is_re
     async with strict_volume(stores) as s:
         await s.vol.write_bytes("/f", b"old")
         await s.cut("c")
-        await s.vol.write_bytes("/f", data)
+        await write_in_place(s.vol, "/f", data)
         await flag_as_partial(s, "b", "/f")
     async with strict_volume({**stores, **new_stores("a" if is_replaced else "")}) as s:
         await (s.vol.heal(accept="a") if is_replaced else s.cut("a"))

@@ -7,6 +7,7 @@ import pytest
 from tests.support.cluster.strict_healing import populate, strict_volume
 from volgraph.graph import Loc, XattropKind
 from volgraph.testing import OK
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators.common.parking import RECORD_KEY
 
 pytestmark = pytest.mark.anyio
@@ -44,7 +45,7 @@ async def test_damaged_record_does_not_block_sweep(s):
 
 async def test_interrupted_heal_gives_damaged_copy_no_vote(s):
     await s.cut("c")
-    await s.vol.write_bytes("/f", b"newer")
+    await write_in_place(s.vol, "/f", b"newer")
     await damage(s, "a", "/f")
     await s.cut("")
 
@@ -70,7 +71,7 @@ async def test_interrupted_heal_gives_damaged_copy_no_vote(s):
 
 async def test_stale_copy_does_not_overwrite_damaged_majority(s):
     await s.cut("c")
-    await s.vol.write_bytes("/f", b"newer")
+    await write_in_place(s.vol, "/f", b"newer")
     await damage(s, "ab", "/f")
     await s.cut("")
     assert len((await s.vol.heal()).failed) == 1

@@ -10,6 +10,7 @@ from volgraph.graph import ROOT_GFID, Call, Fd, Loc
 from volgraph.graph.admin import Membership, SelfHealing, find
 from volgraph.graph.healing import HealRequest
 from volgraph.testing import OK, failing
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators.storage.memory import MemoryStore
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -45,7 +46,7 @@ async def edit(s, names, data):
 async def make_c_stale(s):
     await s.vol.write_bytes("/f", b"old")
     await s.cut("c")
-    await s.vol.write_bytes("/f", b"newer")
+    await write_in_place(s.vol, "/f", b"newer")
     await s.cut("")
 
 

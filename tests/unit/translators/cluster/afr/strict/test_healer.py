@@ -14,6 +14,7 @@ from volgraph.graph import ROOT_GFID, Loc
 from volgraph.graph.admin import Membership, SelfHealing, find
 from volgraph.graph.healing import HealRequest
 from volgraph.graph.helpers import entries_of
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Memory
 from volgraph.translators.cluster.afr.default.heal.context import HealContext
 from volgraph.translators.cluster.afr.strict import healer, sweep
@@ -199,7 +200,7 @@ async def test_outer_mirror_never_applies_its_rules_to_a_strict_one(fault, monke
         await populate(s.vol)
         for name in "abc" if fault == "outages" else [""]:
             await s.cut(name)
-            await s.vol.write_bytes("/f", b"newer")
+            await write_in_place(s.vol, "/f", b"newer")
         await s.cut("")
         for brick in s.bricks.values() if fault == "power loss" else ():
             brick.crash("synced")
@@ -225,7 +226,7 @@ async def test_short_lived_client_postpones_large_files(monkeypatch):
     async with strict_volume(self_heal_daemon=True) as s:
         await s.vol.write_bytes("/f", b"old")
         await s.cut("c")
-        await s.vol.write_bytes("/f", b"x" * 20_000)
+        await write_in_place(s.vol, "/f", b"x" * 20_000)
         await s.cut("a")
         await anyio.sleep(10)
         assert s.tree("c")["/f"] == b"old"

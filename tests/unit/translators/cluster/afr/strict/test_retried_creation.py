@@ -9,6 +9,7 @@ import pytest
 import volgraph
 from tests.support.cluster.strict_healing import strict_volume
 from volgraph.testing import OK, failing
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Posix
 
 pytestmark = pytest.mark.anyio
@@ -28,7 +29,7 @@ async def test_copy_from_first_attempt_is_stale_after_missing_a_write():
         await s.vol.write_bytes("/f", b"old")
         await s.vol.heal()
         await s.cut("c")
-        await s.vol.write_bytes("/f", b"acknowledged")
+        await write_in_place(s.vol, "/f", b"acknowledged")
         await s.cut("a")
         assert await s.vol.read_bytes("/f") == b"acknowledged"
 

@@ -10,6 +10,7 @@ from tests.support.cluster.shared_mirror import shared_mirror
 from tests.support.cluster.strict_healing import new_stores, strict_volume
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Loc, host
 from volgraph.testing import LATE, OK, FaultInjector, failing, short
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Posix
 from volgraph.translators.common.parking import RECORD_KEY
 
@@ -63,7 +64,7 @@ async def test_client_reads_own_write_in_another_clients_term():
         async with client.vol.open("/f", "r+") as file:
             assert await file.pread(1, 0) == b"0"
             await other.cut("a")
-            await other.vol.write_bytes("/f", b"1")
+            await write_in_place(other.vol, "/f", b"1")
 
             await file.pwrite(b"2", 0)
             await file.fsync()

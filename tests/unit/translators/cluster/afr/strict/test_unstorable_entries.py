@@ -8,6 +8,7 @@ import pytest
 from tests.support.cluster.name_limits import ADDITIONS, LONG, assert_refused, limited_volume
 from tests.support.cluster.strict_healing import new_stores, populate
 from volgraph.graph import ROOT_GFID, Loc
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import DelayGen
 from volgraph.translators.cluster.afr.mirror.changelog import UNSTORABLE_KEY
 from volgraph.translators.cluster.afr.strict.unstorable import NOTE_BYTES_MAX, Refusal, pack_note, unpack_note
@@ -68,7 +69,7 @@ async def test_creation_under_an_intent_is_undone():
 async def test_refused_rename_keeps_the_file_that_it_would_replace(replicas, source):
     async with limited_volume(new_stores(replicas), "") as s:
         await populate(s.vol)
-        await s.vol.write_bytes(source, b"source")
+        await write_in_place(s.vol, source, b"source")
         s.links["c"].child.refused = b"g"
         await assert_refused(s.vol.rename(source, "/d/g"))
         assert (await s.vol.heal(verify=True)).clean
