@@ -190,7 +190,7 @@ def test_change_is_refused_early_when_changelog_would_not_fit() -> None:
     with offline("b"), volgraph.open_sync(spec) as vol:
         for path in ("/f", "/d/new"):
             with pytest.raises(OSError) as caught:
-                vol.write_bytes(path, b"newer")
+                write_in_place(vol, path, b"newer")
             assert caught.value.errno == errno.E2BIG
         assert (vol.read_bytes("/f"), vol.listdir("/d")) == (b"old", ["old"])
     with volgraph.open_sync(spec) as vol:
@@ -307,7 +307,7 @@ def test_overlay_without_xino_keeps_files_of_both_layers_apart() -> None:
         for is_first in (True, False):
             with volgraph.open_sync("merged/v.vol") as vol:
                 for path in list(files)[150:] if is_first else ():
-                    vol.write_text(path, files[path])
+                    write_in_place(vol, path, (files[path]).encode())
                 assert [{path: vol.read_text(path) for path in files} for _ in range(2)] == [files] * 2
                 assert vol.heal(verify=True).clean
 

@@ -62,7 +62,7 @@ async def test_bucket_is_readable_by_rclone_and_restores_exactly(server, prefix,
         await populate(volume)
         await volume.makedirs("/old/was-directory")
         for path in ("/large", "/removed", "/old/was-directory/f", "/was-file"):
-            await volume.write_bytes(path, large if path == "/large" else b"x")
+            await write_in_place(volume, path, large if path == "/large" else b"x")
         await heal(volume)
         await volume.unlink("/removed")
         await volume.rename("/large", "/docs/moved")

@@ -158,7 +158,7 @@ async def test_reverted_btrfs_snapshot_is_neither_read_nor_merged(stack, strict,
     async with opened(map(client, servers), strict, read_subvolume="a") as vol:
         await heal_until_healthy(vol)
         for name in ("removed", "overwritten", "old name"):
-            await vol.write_bytes(name, b"old")
+            await write_in_place(vol, name, b"old")
         await vol.graph.top.rest()
         run("btrfs", "subvolume", "snapshot", "disk/a", "disk/snapshot")
         await vol.unlink("removed")

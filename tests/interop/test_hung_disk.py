@@ -84,7 +84,7 @@ async def test_mirror_stays_available_while_one_file_system_hangs(remote: Remote
         start = time.monotonic()
         with remote.stopped(), anyio.fail_after(HANG_SECONDS):
             for name in names:
-                await volume.write_bytes(name, name.encode() * 1000)
+                await write_in_place(volume, name, name.encode() * 1000)
                 assert far.state is State.DOWN, "so only the first write has waited for it"
                 assert time.monotonic() - start >= IO_TIMEOUT
             assert "io-timeout" in far.down_reason

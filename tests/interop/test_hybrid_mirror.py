@@ -65,7 +65,7 @@ def hybrid(cluster: Cluster, tmp_path: Path) -> Hybrid:
     with volgraph.open_sync(spec) as vol:
         vol.mkdir("/d")
         for name in NAMES:
-            vol.write_bytes(name, name.encode())
+            write_in_place(vol, name, name.encode())
     return Hybrid(volume, spec, tmp_path / "local")
 
 

@@ -260,7 +260,7 @@ async def test_heal_merges_entries_after_alternating_outages(gluster: Gluster, p
     """
     async with volgraph.open(our_afr(pair.remotes, heals=False)) as volume:
         for name in ("removed", "kept"):
-            await volume.write_bytes(name, b"old")
+            await write_in_place(volume, name, b"old")
         for lost in (0, 1):
             await volume.graph.top.rest()  # glustershd would leave the flag of a locked directory
             pair.bricks[lost].kill()
@@ -336,7 +336,7 @@ async def test_heal_log_names_objects_by_path(pair: Pair, caplog: pytest.LogCapt
     async with volgraph.open(our_afr(pair.remotes, heals=False)) as volume:
         await volume.mkdir("/d")
         for path in ("/written", "/d/removed"):
-            await volume.write_bytes(path, b"old")
+            await write_in_place(volume, path, b"old")
         await volume.graph.top.rest()
         pair.bricks[1].kill()
         await wait_for_child(volume, 1, State.DOWN)

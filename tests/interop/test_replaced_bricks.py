@@ -39,7 +39,7 @@ def test_changes_on_empty_replacement_brick_destroy_no_old_data(cluster):
         wait_for_all(vol)
         for path, data in old.items():
             vol.makedirs(os.path.dirname(f"/{path}"), exist_ok=True)
-            vol.write_bytes(path, data)
+            write_in_place(vol, path, data)
     replace(volume, 0)
     volume.kill_brick(1)
     with volgraph.open_sync(volume.url) as vol:

@@ -97,7 +97,7 @@ async def heal_from_covered_source(kind="mount", name="d", **options):
         await cut(s, "c")
         await s.vol.makedirs("/d/e")
         for path in "/f", "/d/e/f":
-            await s.vol.write_bytes(path, b"data")
+            await write_in_place(s.vol, path, b"data")
     with unusable(kind, "ab", name):
         async with volume(**options) as s:
             assert not (await s.vol.heal()).split_brain

@@ -149,7 +149,7 @@ def test_modification_follows_object_renamed_on_other_replica(spec, alone, name,
         vol.rename(f"/{name}", "/old")
         vol.write_bytes(f"/{name}", b"monday")
     with alone("b") as vol:
-        vol.write_bytes(changed, b"tuesday")
+        write_in_place(vol, changed, b"tuesday")
 
     with volgraph.open_sync(spec) as vol:
         assert vol.read_bytes(f"/{name}") == b"monday"

@@ -380,7 +380,7 @@ async def stale_mirror(tmp_path: Path, anyio_backend: str) -> Path:
         (tmp_path / name).mkdir()
     async with volgraph.open(disk_mirror(tmp_path / "a", tmp_path / "b")) as volume:
         for name in ("/changed", "/cut", "/deleted"):
-            await volume.write_bytes(name, b"the older text, which is longer")
+            await write_in_place(volume, name, b"the older text, which is longer")
     (tmp_path / "b").rename(tmp_path / "away")
     async with volgraph.open(disk_mirror(tmp_path / "a", tmp_path / "b")) as volume:
         await volume.write_bytes("/changed", b"the newer text")

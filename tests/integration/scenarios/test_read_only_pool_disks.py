@@ -63,7 +63,7 @@ def filled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with volgraph.open_sync(pool("a")) as vol:
         vol.mkdir("/d")
         for name, data in FILES.items():
-            vol.write_bytes(name, data)
+            write_in_place(vol, name, data)
     with volgraph.open_sync(pool()) as vol:
         vol.listdir("/d")
 

@@ -354,7 +354,7 @@ async def test_remedy_keeps_changes_of_two_unhealed_histories(hosts, replicas, p
     async with after_outage(hosts) as site:
         await start_second_history(site, hosts, replicas)
         async with site.open("new", hosts, replicas, offline=hosts[1:], quorum_type="none") as vol:
-            await vol.write_bytes(path, b"different")
+            await write_in_place(vol, path, b"different")
         for spec in [("old", hosts), ("new", hosts, replicas)][::step]:
             async with site.open(*spec) as vol:
                 await vol.heal()

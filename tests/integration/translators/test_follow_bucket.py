@@ -75,7 +75,7 @@ async def download(target, key, after_piece=lambda: None):
 
 async def send(volume, files):
     for path, data in files.items():
-        await volume.write_bytes(path, data)
+        await write_in_place(volume, path, data)
     report = await volume.heal()
     assert report.clean, report.failed + report.pending
 

@@ -69,7 +69,7 @@ def test_heal_reads_and_changes_files_with_internal_calls(tmp_path, between):
 
     with mirror(tmp_path, Recorder, between) as vol:
         for path in "/changed", "/removed", "/renamed":
-            vol.write_bytes(path, b"old")
+            write_in_place(vol, path, b"old")
     assert ("writev", False) in calls
     with mirror(tmp_path, Recorder, between, online=False) as vol:
         vol.write_bytes("/changed", b"new")

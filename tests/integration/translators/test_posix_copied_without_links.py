@@ -84,7 +84,7 @@ def test_uncertain_names_are_left_alone_and_the_brick_does_not_start(tmp_path, m
     (tmp_path / "old").mkdir()
     with volgraph.open_sync(Posix("a", directory=str(tmp_path / "old"), metadata=mode)) as vol:
         for name in ("/one", "/twin"):
-            vol.write_text(name, "equal")
+            write_in_place(vol, name, b"equal")
             vol.utime(name, (1, 1))
         vol.link("/one", "/second")  # not the first of its group
     copy_without_links(tmp_path / "old", new := tmp_path / "new")

@@ -17,8 +17,9 @@ def save(fs, path, rows):
 
 
 def save_in_place(fs, path, rows):
-    """The bug: pandas truncates the only copy of the old rows."""
-    rows.to_parquet(path, filesystem=fs, index=False)
+    """The bug: a file of the volume truncates the only copy of the old rows."""
+    with fs.volume.open(path, "wb", buffering=-1) as file:
+        file.write(rows.to_parquet(index=False))
 
 
 def save_with_pipe(fs, path, rows):

@@ -19,13 +19,13 @@ def fs(spec):
         yield opened
 
 
-def test_glob_hides_transaction_leftovers_unless_pattern_names_them(fs):
-    held, removed = "/d/2026/.a.csv.dcf9057d5cca", "/d/.2025.0123456789ab.removed"
-    fs.pipe({"/d/2026/a.csv": b"1", "/d/2026/.profile": b"2", held: b"3", f"{removed}/a.csv": b"4"})
+def test_glob_hides_removed_entries_unless_pattern_names_them(fs):
+    own, removed = "/d/2026/.a.csv.dcf9057d5cca", "/d/.2025.0123456789ab.removed"
+    fs.pipe({"/d/2026/a.csv": b"1", "/d/2026/.profile": b"2", own: b"3", f"{removed}/a.csv": b"4"})
 
-    assert fs.glob("/d/2026/*") == list(fs.glob("/d/2026/*", detail=True)) == ["/d/2026/.profile", "/d/2026/a.csv"]
+    assert fs.glob("/d/2026/*") == list(fs.glob("/d/2026/*", detail=True)) == [own, "/d/2026/.profile", "/d/2026/a.csv"]
     assert fs.glob("/d/*/*.csv") == fs.glob("/d/**/*.csv") == ["/d/2026/a.csv"]
-    assert fs.glob("/d/2026/.a*") == fs.glob(held) == [held]
+    assert fs.glob("/d/2026/.a*") == fs.glob(own) == [own]
     assert fs.glob(f"{removed}/*") == [f"{removed}/a.csv"]
 
 

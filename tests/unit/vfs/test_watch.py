@@ -12,6 +12,7 @@ import volgraph
 from tests.support.rules import blame_mirror
 from volgraph import Graph, Translator, Volume
 from volgraph.graph import ROOT_GFID, Call, ChangesWanted, ChildChanged, Fd, Loc, ObjectsChanged, fail
+from volgraph.testing.in_place import write_in_place
 from volgraph.testing.runtime.network import SimNetwork, simulated
 from volgraph.testing.simulation.cluster import PORT, server_of, to_brick
 from volgraph.translators import Afr, Client, DelayGen, Memory, ReadOnly, Server, Shard, Trash
@@ -233,8 +234,8 @@ async def test_conflict_resolved_by_own_client_is_reported():
         await anyio.sleep(5)
         start.network.partition("one", "a")
         start.network.partition("two", "b")
-        await vol.write_text("/f", "1")
-        await other.write_text("/f", "2")
+        await write_in_place(vol, "/f", b"1")
+        await write_in_place(other, "/f", b"2")
         start.network.mend()
         await anyio.sleep(60)
         async with vol.watch("/f") as changes:

@@ -257,7 +257,7 @@ def test_write_to_old_name_spares_file_renamed_on_brick(a: Path, b: Path, listed
     with open_disk_mirror(a, b) as vol:
         vol.mkdir("/d")
         for name in ("/x", "/d/y"):
-            vol.write_bytes(name, b"precious")
+            write_in_place(vol, name, b"precious")
     (a / "x").rename(a / "x.old")
     (a / "d").rename(a / "d.old")
     with open_disk_mirror(a, b) as vol:
@@ -506,7 +506,7 @@ def test_readdirp_omits_iatt_of_file_renamed_on_one_brick(a: Path, b: Path, rena
 
     with open_disk_mirror(a, b) as vol:
         for name in ("/m", "/other"):
-            vol.write_bytes(name, b"precious")
+            write_in_place(vol, name, b"precious")
         disk = a if renamed_on == "a" else b
         (disk / "m").rename(disk / new)
         assert vol._portal.call(attributes, vol.graph.top) == {b"m": False, new.encode(): False, b"other": True}
@@ -546,7 +546,7 @@ def test_heal_does_not_overwrite_file_renamed_on_offline_brick(a: Path, b: Path,
     with open_disk_mirror(a, b) as vol:
         vol.mkdir("/d")
         for name in names:
-            vol.write_bytes(name, old)
+            write_in_place(vol, name, old)
     (b / names[0]).rename(b / new)
     with unmounted(b), open_disk_mirror(a, b) as vol:
         for name in names:
@@ -563,7 +563,7 @@ def test_directory_renamed_on_offline_brick_survives_rmtree(a: Path, b: Path, ne
         vol.makedirs("/trip/day")
         vol.mkdir("/other")
         for name in ("/trip/1", "/trip/day/2", "/other/3"):
-            vol.write_bytes(name, b"photo")
+            write_in_place(vol, name, b"photo")
     (b / "trip").rename(b / new)
     with unmounted(b), open_disk_mirror(a, b) as vol:
         vol.rmtree("/trip")
@@ -576,7 +576,7 @@ def test_directory_moved_out_of_brick_is_never_written(a: Path, b: Path, listed:
     with open_disk_mirror(a, b) as vol:
         vol.makedirs("/trip/day")
         for name in names:
-            vol.write_bytes(name, b"photo")
+            write_in_place(vol, name, b"photo")
     archive = b.with_name("archive")
     archive.mkdir()
     (b / "trip").rename(archive / "trip")
