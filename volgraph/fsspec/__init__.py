@@ -6,7 +6,6 @@ targets      where `cp`, `get`, `put` and `mv` place each file
 walks        `walk` and `find`
 files        open files
 transaction  `with fs.transaction:`
-uploads      the atomic replacement of a file by `pipe`, `put` and `cp`
 urls         URLs, paths and storage options
 volumes      the open volume that file systems share
 workarounds  stack inspection for fsspec, zarr, dask and pyarrow; deferred signals
