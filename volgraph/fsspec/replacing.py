@@ -13,7 +13,7 @@ from ..sync.file import FileSync
 from ..vfs.file import IO_BYTES_MAX, File, Mode
 from ..vfs.front import note_possible_change
 from ..vfs.in_place import InPlaceOnly
-from ..vfs.put import OVERWRITE, WRITE, Upload
+from ..vfs.put import OVERWRITE, Upload
 from ..volume import Volume
 
 log = get_logger()
@@ -37,7 +37,6 @@ async def open_to_replace(volume: Volume, path: str, mode: str) -> File:
 class ReplacingFile(File):
     """The temporary file of an upload. `close` commits it, unless it is abandoned or a write has failed."""
 
-    _volume: Volume
     _upload: Upload | None
     """None once the file is being closed. The upload then closes it like any other."""
     is_abandoned = False
@@ -96,7 +95,7 @@ class ReplacingFile(File):
             await upload.discard()
 
     async def _copy_in_place(self, upload: Upload) -> None:
-        async with await upload.open_staged() as source, await self._volume._open(self.name, WRITE, 0o666) as target:
+        async with await upload.open_staged() as source, await upload.open_target() as target:
             try:
                 while data := await source.read(IO_BYTES_MAX):
                     await target.write(data)

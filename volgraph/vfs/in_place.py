@@ -23,8 +23,8 @@ class InPlaceOnly(Exception):
     """The file cannot be replaced, for the reason given. It is unchanged."""
 
 
-async def require_replaceable(volume: VolumeOpens, path: StrPath, target: Place) -> None:
-    """Raise `InPlaceOnly` if another inode cannot stand for this one, and EACCES unless it is readable and writable."""
+async def require_replaceable(volume: VolumeOpens, path: StrPath, target: Place, access: str = "r+b") -> None:
+    """Raise `InPlaceOnly` if another inode cannot stand for this one, and EACCES unless it opens in mode `access`."""
     old = target.found
     if not old.is_file:
         raise InPlaceOnly("it is not a regular file")
@@ -36,7 +36,7 @@ async def require_replaceable(volume: VolumeOpens, path: StrPath, target: Place)
         raise InPlaceOnly("it has other hard links")
     # A rename ignores the file's mode. Its xattrs are listed only to a caller who may read it.
     with ignoring(log, *ABSENT):  # another client has just replaced it
-        (await volume._open_found(path, old, Mode.parse("r+b"))).drop()
+        (await volume._open_found(path, old, Mode.parse(access))).drop()
 
 
 async def _is_linked_by_trash(volume: VolumeOpens, path: StrPath, target: Place) -> bool:

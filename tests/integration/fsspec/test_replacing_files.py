@@ -7,6 +7,7 @@ import subprocess
 import sys
 from contextlib import closing
 
+import attrs
 import fsspec
 import pandas
 import pytest
@@ -78,6 +79,17 @@ def test_exception_in_the_block_keeps_the_old_version(fs, opener, error):
         write(file, opener)
         raise error("failed")
     assert state(fs) == (b"old", ["f"])
+
+
+def test_zip_file_is_stored_by_its_close_unless_its_block_fails(fs):
+    with pytest.raises(ValueError, match="failed"), fs.open("/f", "wb", compression="zip") as file:
+        file.write(b"half")
+        raise ValueError("failed")
+    assert state(fs) == (b"old", ["f"])
+    with fs.open("/f", "wb", compression="zip") as file:
+        file.write(b"new")
+    with fs.open("/f", compression="zip") as stored:
+        assert stored.read() == b"new"
 
 
 def test_failed_to_csv_keeps_the_old_table(fs):
@@ -155,6 +167,29 @@ def test_file_with_another_hard_link_is_written_in_place(fs, when):
         if when == "meanwhile":
             fs.link("/f", "/g")
     assert (fs.cat("/g"), state(fs)) == (b"new", (b"new", ["f", "g"]))
+
+
+def test_write_in_place_follows_a_directory_that_has_moved(fs):
+    fs.pipe("/d/f", b"old")
+    with fs.open("/d/f", "wb") as file:
+        file.write(b"new")
+        fs.link("/d/f", "/g")
+        fs.mv("/d", "/e")
+        fs.pipe("/d/f", b"unrelated")
+    assert fs.cat(["/d/f", "/e/f", "/g"]) == {"/d/f": b"unrelated", "/e/f": b"new", "/g": b"new"}
+
+
+def test_file_that_is_made_read_only_while_open_is_stored(fs):
+    fs.chmod("/", 0o777)
+    caller = fs.volume._wrapped._caller
+    caller.call = attrs.evolve(caller.call, uid=1000, gid=1000)
+    fs.pipe("/mine", b"old")
+    with fs.open("/mine", "wb") as file:
+        fs.chmod("/mine", 0o444)
+        file.write(b"new")
+    assert (fs.cat("/mine"), fs.info("/mine")["mode"] & 0o777) == (b"new", 0o444)
+    with pytest.raises(PermissionError):
+        fs.open("/mine", "wb")
 
 
 def test_stack_that_refuses_the_rename_gets_the_data_in_place(tmp_path, monkeypatch):
