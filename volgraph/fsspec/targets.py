@@ -76,6 +76,22 @@ def _are_folded(one: str, other: str, found: os.stat_result | None) -> bool:
     return posixpath.normpath(one) != posixpath.normpath(other) and not has_hard_links and not has_symlink
 
 
+async def refuse_overwritten_sources(sources: list[str], targets: list[str], stat: Stat) -> None:
+    """Raise EINVAL if a copy would replace a file before reading it, as that of `/d/` to `/` does with a `/d/d`."""
+    if len(sources) < 2:
+        return
+    parents = await _stat_all(stat, map(posixpath.dirname, sources + targets))
+    written: set[Hashable] = set()
+    unread = []
+    for source, target in zip(sources, targets, strict=False):
+        if _entry(source, parents) in written:
+            unread.append(source)
+        written.add(_entry(target, parents))
+    for source, found in (await _stat_all(stat, unread)).items():
+        if not S_ISDIR(found.st_mode):
+            raise OSError(errno.EINVAL, "Would be overwritten by this copy before it is copied itself", source)
+
+
 async def refuse_lossy_moves(sources: list[str], targets: list[str], stat: Stat, lstat: Stat) -> None:
     """Raise EINVAL if a target is also another target or source, or an entry of a directory that moves there."""
     moves = [(old, new) for old, new in zip(sources, targets, strict=True) if old != new]

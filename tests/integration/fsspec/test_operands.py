@@ -175,6 +175,15 @@ def test_targets_that_are_links_to_one_file_are_refused(fs, tmp_path, link):
     assert (fs.cat("/q/x"), (tmp_path / "x").read_bytes()) == (b"other x", b"old")
 
 
+@pytest.mark.parametrize(("source", "destination"), [("/p/", "/"), ("/p/*", "/q/.."), ("/p/", "/p/z")])
+def test_copy_that_would_overwrite_an_unread_source_is_refused(fs, source, destination):
+    fs.pipe({"/p/p/x": b"above", "/p/z/x": b"below"})
+    before = contents(fs)
+    with pytest.raises(OSError) as caught:
+        fs.cp(source, destination, recursive=True)
+    assert (caught.value.errno, contents(fs)) == (errno.EINVAL, before)
+
+
 def test_one_source_may_be_given_twice(fs):
     fs.cp(["/p/x", "/p/./x", "/p/x"], ["/y"] * 3)
     assert fs.cat("/y") == b"x"
