@@ -25,6 +25,7 @@ from volgraph.graph import (
     Gfid,
     Loc,
     Translator,
+    children_first,
     read_in_full,
     write_in_full,
 )
@@ -58,7 +59,7 @@ class Tail:
 
     size: int
     record: Record | None = None
-    """The file's record. Any client adds one only together with a change of the size."""
+    """The file's record, as this node has last seen it."""
     synced: float = math.inf
     """The bytes from this offset on have not been synced."""
     checksum: int | None = None
@@ -92,6 +93,11 @@ class SavedTails:
     """The errors of this node's own syncs. The child reports a loss only once, so the next fsync must get them."""
     is_refused: bool = False
     """The child lets this node save no records, because its server maps root to another user."""
+
+    @property
+    def are_shared(self) -> bool:
+        """Whether the transform of another client can reach the same records."""
+        return any(each.remote for each in children_first(self.node.child))
 
     def remember(self, gfid: Gfid, tail: Tail) -> None:
         self.known[gfid] = tail

@@ -13,7 +13,7 @@ import pytest
 
 import volgraph
 from volgraph import testing
-from volgraph.translators import Afr, Cipher, Memory
+from volgraph.translators import Afr, Cipher, Client, Memory, Server
 from volgraph.translators.base import BlockTransform, Files, block_transform
 from volgraph.translators.storage.memory import MemoryStore
 
@@ -164,6 +164,27 @@ async def test_record_never_rolls_a_later_write_back(opened, offset):
 
         with pytest.raises(OSError, match=f"Errno {errno.EBADMSG}"):
             await read(vol, offset + 5)
+
+
+@pytest.mark.parametrize("change", ["overwrite", "rewrite"])
+async def test_record_of_another_client_never_rolls_a_later_write_back(change):
+    network, brick = testing.SimNetwork(1), Memory("a")
+
+    def client(number):
+        top = Checksum("top", [Client("a", remote_host="a", remote_subvolume="a")])
+        return volgraph.open(top, seams=testing.simulated(number, f"client-{number}", network))
+
+    server = Server("server", [brick], bind_address="0.0.0.0", auth={"a": "*"})
+    async with volgraph.open(server, seams=testing.simulated(0, "a", network)), client(1) as one, client(2) as two:
+        await one.put("/log", b"old")
+        await two.truncate("/log", 3)  # saves a record, and leaves the size that `one` knows
+        async with one.open("/log", "r+b" if change == "overwrite" else "wb") as file:
+            await file.write(b"new")
+            await file.fsync()
+        await damage_last_block(brick)
+
+        with pytest.raises(OSError, match=f"Errno {errno.EBADMSG}"):
+            await one.read_bytes("/log")
 
 
 async def test_record_is_encrypted_and_removed_once_the_file_is_idle_or_the_volume_closes(opened):
