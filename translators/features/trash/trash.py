@@ -309,6 +309,8 @@ class Trash(ChangeHook, Placed):
     _scratch: _ScratchFiles = attrs.field(init=False, factory=_ScratchFiles, repr=False)
     _unrecorded: dict[str, tuple[Call, Record]] = attrs.field(init=False, factory=dict, repr=False)
     """By path, the records that could not be stored. They are retried when a directory above them is removed."""
+    _unfinished: dict[Gfid, Fd] = attrs.field(init=False, factory=dict, repr=False)
+    """The new files that have run out of space before their announced size, until another fd writes to them."""
     _synced_home: Gfid = attrs.field(init=False, default=NULL_GFID, repr=False)
     """The user's directory whose ancestors were synced last."""
     _last_name_us: int = attrs.field(init=False, default=0, repr=False)
@@ -451,11 +453,8 @@ class Trash(ChangeHook, Placed):
         if change.from_put and old.is_file and not old.size:  # as in a truncation, no contents are lost
             return False
         target, is_temporary = change.target, _matches(path, self.temporary)
-        if change.fop == "unlink":
-            assert isinstance(target, Loc)
-            is_move = self._scratch.completes_move(change.call, old.gfid) and not change.removes
-            if is_move or (is_temporary and self._scratch.is_own(change.call, target, old.gfid)):
-                return False
+        if change.fop == "unlink" and self._is_cleanup(change, old, is_temporary):
+            return False
         if change.size is None:
             return (change.fop == "rmdir") == old.is_dir
         if not change.overwrites or not old.is_file or not old.nlink:
@@ -463,6 +462,14 @@ class Trash(ChangeHook, Placed):
         if change.size == 0:  # SQLite can end each transaction by truncating the journal that it has written
             return not (is_temporary and self._has_written(target))
         return not is_temporary and self._is_copy_due(target, old.gfid)
+
+    def _is_cleanup(self, change: Change, old: Iatt, is_temporary: bool) -> bool:
+        """Return whether an unlink completes a move, or removes the caller's own temporary or partial file."""
+        assert isinstance(change.target, Loc)
+        if self._scratch.completes_move(change.call, old.gfid) and not change.removes:
+            return True
+        is_scratch = is_temporary or old.gfid in self._unfinished
+        return is_scratch and self._scratch.is_own(change.call, change.target, old.gfid)
 
     def _exceeded_limit(self, change: Change, old: Iatt) -> str | None:
         """Return the option by which a file is too large to keep."""
@@ -554,22 +561,29 @@ class Trash(ChangeHook, Placed):
                 if not is_outcome_unknown(error) and (change.size is None or error.errno in REFUSED):
                     await self._withdraw(Loc(kept, item.parent, item.name), old)
                 raise
-        if change.size is not None:
-            await self._supersede(old.gfid, _Copy(batch, path, Loc(kept, item.parent, item.name)))
-            return reply
+        stored = _Copy(batch, path, Loc(kept, item.parent, item.name))
+        if change.size is None:
+            await self._finish_removal(change, old, stored, by_copy)
+        else:
+            await self._supersede(old.gfid, stored)
+        return reply
+
+    async def _finish_removal(self, change: Change, old: Iatt, item: _Copy, by_copy: bool) -> None:
+        """Do the bookkeeping for an object that has lost its name, and is now `item`."""
+        call, target = change.call.with_xdata(None), change.target
         self._copied.pop(old.gfid, None)
         if not by_copy and old.is_file and self._is_degraded():  # a replica has gone offline during the removal
-            kept = await self._replace_by_copy(batch.home, old, item)
+            place = Loc(parent=item.loc.parent, name=item.loc.name)
+            copy = await self._replace_by_copy(item.batch.home, old, place)
+            item = attrs.evolve(item, loc=Loc(copy, place.parent, place.name))
         if change.fop == "unlink" and isinstance(target, Loc):
             self._scratch.kept(call, target, old.gfid)
         is_first = True
         if change.from_put and isinstance(target, Loc):
-            copy = _Copy(batch, path, Loc(kept, item.parent, item.name))
-            is_first = await self._supersede((target.parent, target.name), copy)
-        if kept != old.gfid and is_first:  # the record of a superseded version would outlast it
-            record = attrs.evolve(self._new_record(RecordKind.COPY, old), gfid=kept)
+            is_first = await self._supersede((target.parent, target.name), item)
+        if item.loc.gfid != old.gfid and is_first:  # the record of a superseded version would outlast it
+            record = attrs.evolve(self._new_record(RecordKind.COPY, old), gfid=item.loc.gfid)
             await self._add_record(call, f"{UNKNOWN_PATHS}/{old.gfid.text}", record)
-        return reply
 
     async def _supersede(self, file: FileKey, copy: _Copy) -> bool:
         """Note a new copy of a file, and return whether it starts an interval. Only its first and latest copy stay."""
@@ -917,6 +931,8 @@ class Trash(ChangeHook, Placed):
         fd, needed = _allocation(name, args)
         certain = needed if name == "writev" else ENTRY_BYTES  # a range may be allocated already
         announced = _announced_size(args[0]) if name in ("create", "mknod") else 0
+        if fd is not None and self._unfinished.get(fd.gfid, fd) is not fd:
+            del self._unfinished[fd.gfid]
         self._unchecked_bytes -= max(needed, 0)
         if self._unchecked_bytes < announced and name not in ("mkdir", "link"):
             await self._check_space(fd, certain, announced)
@@ -931,7 +947,15 @@ class Trash(ChangeHook, Placed):
                     await self._check_space(fd, certain, announced)
                 await self._make_space(fd, needed, expiries)
                 if self._expiries == expiries:
+                    if name == "writev":  # a copy continues after a failed preallocation
+                        self._note_unfinished(args[1])
                     raise
+
+    def _note_unfinished(self, fd: Fd) -> None:
+        """Let a failed copy remove its partial file for good. As the newest item, it would push out all others."""
+        writer: _Writer | None = fd.slots.get(self)
+        if writer is not None and writer.may_expire is False:
+            _remember(self._unfinished, fd.gfid, fd)
 
     async def _check_space(self, fd: Fd | None, needed: int, announced: int) -> None:
         """Expire items if the volume is nearly full. Refuse a new file that would push them all out, and yet fail."""

@@ -119,6 +119,16 @@ async def test_file_that_cannot_fit_expires_nothing(write, child, exists, tmp_pa
         assert (caught.value.errno, (await paths_in_trash(vol))[:2]) == (errno.ENOSPC, ["/1", "/2"])
 
 
+async def test_partial_file_of_a_copy_that_cannot_fit_is_not_kept(tmp_path):
+    disks = [Memory(name, size_limit=4 * MIB + 100_000) for name in "ab"]
+    async with opened(Unify("pool", disks, namespace=Memory("names"))) as vol:
+        await remove(vol, "/old", b"x" * MIB)
+        with pytest.raises(OSError, match=f"Errno {errno.ENOSPC}"):
+            await copy_in(vol, b"x" * 5 * MIB, tmp_path)
+
+        assert await paths_in_trash(vol) == ["/old"]
+
+
 @pytest.mark.parametrize("child", CHILDREN)
 async def test_put_that_fits_without_the_trash_succeeds(child):
     async with opened(CHILDREN[child]()) as vol:
