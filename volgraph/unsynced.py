@@ -40,6 +40,7 @@ from volgraph.graph import (
 from volgraph.graph.attempt import current_attempt
 from volgraph.graph.errors import ABSENT, errno_of
 from volgraph.graph.features import overrides
+from volgraph.graph.graph import note_failed_close
 from volgraph.graph.helpers import INTERNAL_PID
 from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.plugins.class_checks import is_plugin
@@ -349,12 +350,6 @@ def is_interruption(error: BaseException | None) -> bool:
     return error is not None and not isinstance(error, Exception | SystemExit)
 
 
-def note_failed_sync(error: BaseException, failure: OSError) -> None:
-    """Report a failed sync without replacing the exception that is leaving the block."""
-    log.warning("%s", failure)
-    error.add_note(f"closing failed too: {failure}")
-
-
 @asynccontextmanager
 async def synced_at_end(sync: Callable[[], Awaitable[None]]) -> AsyncIterator[None]:
     """Call `sync` at the end of a block, unless that is interrupted. An exception of the block takes precedence."""
@@ -365,6 +360,6 @@ async def synced_at_end(sync: Callable[[], Awaitable[None]]) -> AsyncIterator[No
             try:
                 await sync()
             except OSError as failure:
-                note_failed_sync(error, failure)
+                note_failed_close(error, failure)
         raise
     await sync()

@@ -104,3 +104,38 @@ def test_client_of_the_owner_syncs_its_changes(tmp_path):
     with volgraph.open_sync(spec) as owner, owner.profile() as profile:
         subprocess.run([sys.executable, "-c", program], check=True, timeout=HANG_SECONDS)
         assert {"fsync", "fsyncdir"} <= set(str(profile).split())
+
+
+@pytest.fixture
+def failing_syncfs(monkeypatch):
+    """A function after which the next syncfs fails. Linux reports each error once."""
+    errors = []
+
+    def syncfs(_, fd):
+        if errors:
+            raise errors.pop()
+
+    monkeypatch.setattr(Disk, "syncfs", syncfs)
+    return lambda: errors.append(OSError(errno.EIO, "Input/output error"))
+
+
+@pytest.mark.parametrize("io_mode", ["inline", "worker"])
+@pytest.mark.parametrize("opening", [volgraph.open_sync, volgraph.connect_sync])
+def test_failed_last_sync_of_a_local_brick_is_reported(tmp_path, failing_syncfs, opening, io_mode):
+    with ExitStack() as stack:
+        vol = stack.enter_context(opening(Posix("a", directory=tmp_path, io_mode=io_mode)))
+        vol.write_bytes("/f", b"data")
+        failing_syncfs()
+        with pytest.raises(OSError, match="changes may not be on disk: Input/output error"):
+            stack.close()
+
+
+def test_failed_last_sync_of_a_local_brick_keeps_the_exception_of_the_block(tmp_path, failing_syncfs):
+    def fail_in_block():
+        with volgraph.open_sync(Afr("mirror", bricks(tmp_path))) as vol:
+            vol.write_bytes("/f", b"data")
+            failing_syncfs()
+            raise KeyError("mine")
+
+    with pytest.raises(KeyError, match="closing failed too"):
+        fail_in_block()

@@ -59,7 +59,7 @@ from .read.lookup import hinted_lookup, lookup, lookup_settled, object_at
 from .read.readdir import Ask, Compare, JoinedListing, compare_listed
 from .reconcile.databases import heal_database_of_new_log
 from .state import DefaultMirror
-from .txn.change import note_failed_syncs
+from .txn.change import note_failed_closes
 from .txn.dir_sync import record_missed_sync
 from .txn.dir_write import EntryWriter
 from .txn.eager_lock import OpenTransactions
@@ -402,7 +402,7 @@ class DefaultFops(ProtocolFops):
         if afr.finishing or self._transactions.is_open(fd.gfid):
             await self._transactions.close(fd.gfid)
             await self._transactions.arrived()
-        note_failed_syncs(afr, outcomes)
+        note_failed_closes(afr, outcomes)
         reply = afr.replicas.quorum_reply(outcomes)
         # With `quorum-wait`, an outage alone fails no close. The next fsync reports any write that was lost in it.
         self._transactions.raise_sync_error(fd.gfid, bool(afr.quorum_wait) and afr.replicas.unsynced.sees_all_losses)
@@ -420,7 +420,7 @@ class DefaultFops(ProtocolFops):
         changes = unsynced.files.get(fd.gfid)
         covered = 0 if changes is None else changes.count
         outcomes = await afr.fencing.fan_out(Translator.fsyncdir, call, fd, datasync)
-        note_failed_syncs(afr, outcomes)
+        note_failed_closes(afr, outcomes)
         reply = afr.replicas.quorum_reply(outcomes)
         if not reports_lost_entries(call):
             return reply

@@ -43,6 +43,8 @@ class DiskFailedSyncs(FailedSyncs):
         self._watches = watches
         self._error_is_pending = False
         """Whether the next syncfs will report the error of an fsync again."""
+        self.last_error: OSError | None = None
+        """That of the last syncfs that may have dropped changes."""
         self._renewed: dict[Gfid, set[int]] = {}
         """The offsets at which `renew_cache` has run since each file's last failure."""
         with suppress(FileNotFoundError):
@@ -91,6 +93,7 @@ class DiskFailedSyncs(FailedSyncs):
             yield
         except OSError as error:
             if error.errno not in NOT_ATTEMPTED:
+                self.last_error = error
                 self._watches.clear()
                 self._record_since(min(self._owner.synced_ns, began) - COARSE_NS, error)
             raise

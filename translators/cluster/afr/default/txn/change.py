@@ -131,7 +131,7 @@ class Change[R]:
         if participants.file_arbiters or self.stale_replicas:
             live = live - participants.file_arbiters - self.stale_replicas
         nodes = every if len(live) == len(every) else [every[child] for child in sorted(live)]
-        if self.fop.__name__ != "fsync":  # see `note_failed_syncs`
+        if self.fop.__name__ != "fsync":  # see `note_failed_closes`
             forbid_repeat()
         answers = self._answers = wind(nodes, self.fop, transaction.owned(self.call, self.asks), *self.args)
         return answers.flawless and self._done_everywhere(answers.outcomes)
@@ -148,7 +148,7 @@ class Change[R]:
                 return
         if stale_replicas := self.stale_replicas & transaction.participants.live:
             outcomes |= yield from self.apply_to_stale(outcomes, sorted(stale_replicas))
-        note_failed_syncs(transaction.afr, outcomes.values())
+        note_failed_closes(transaction.afr, outcomes.values())
         yield from self.probe_before_verdict(outcomes)
         yield from self._judge(outcomes)
 
@@ -287,7 +287,7 @@ class Change[R]:
         transaction.participants.live &= {child for child, outcome in outcomes.items() if outcome.ok}
 
 
-def note_failed_syncs(afr: DefaultMirror, outcomes: Iterable[Outcome[Any]]) -> None:
+def note_failed_closes(afr: DefaultMirror, outcomes: Iterable[Outcome[Any]]) -> None:
     """Let a sync or flush be repeated only if a second one cannot hide a loss. A disk reports its error only once."""
     if not afr.replicas.unsynced.sees_all_losses or any(each.errno not in (0, errno.ENOTCONN) for each in outcomes):
         forbid_repeat()
