@@ -9,6 +9,7 @@ from tests.support.mirror_kinds import PAIR, on_both_kinds
 from tests.support.mirrors import disk_mirror, recommended_disk_mirror
 from volgraph.graph import walk
 from volgraph.graph.healing import HealItem, HealReport
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators.cluster.afr.default.heal import survey
 
 pytestmark = pytest.mark.anyio
@@ -46,7 +47,7 @@ async def after_missed_write(tmp_path, name, kind=PAIR):
         await volume.write_bytes(f"{DEEP}/old", b"old")
     bricks[2].rename(tmp_path / "offline")
     async with volgraph.open(mirror(*bricks)) as volume:
-        await volume.write_bytes(f"{DEEP}/{name}", b"missed")
+        await write_in_place(volume, f"{DEEP}/{name}", b"missed")
     (tmp_path / "offline").rename(bricks[2])
     async with volgraph.open(mirror(*bricks, self_heal_daemon=False)) as volume:
         yield volume

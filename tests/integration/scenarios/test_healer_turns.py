@@ -8,6 +8,7 @@ from benchmarks.simulation import client_of, simulate
 from tests.support.cases import nightly
 from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators.cluster.afr.mirror.heal.service import CACHED_MIN, TURN_POLL_SECONDS
 from volgraph.translators.cluster.afr.mirror.heal.turns import HANDOVER_PAUSES, LEASE_SECONDS
 from volgraph.translators.cluster.afr.strict import heal_run
@@ -100,7 +101,7 @@ def test_backlog_of_an_offline_replica_does_not_hide_a_stale_one(rules):
             cluster.network.partition("client0", "d")
             cluster.network.cut("client0", "d")
 
-            await writer.write_bytes("/0", b"new")  # every index lists it already
+            await write_in_place(writer, "/0", b"new")  # every index lists it already
             await writer.graph.top.rest()
 
             assert (await keeper.graph.top.protocol.backlog()).missed["to-d"] == 1

@@ -12,6 +12,7 @@ import volgraph
 from tests.support.rules import blame_mirror
 from tests.support.storage.bricks import AS_ROOT
 from tests.support.storage.unprivileged import IN_MEMORY
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Posix, Unify
 from volgraph.translators.cluster.afr.strict.holds import DIRTY_KEY
 from volgraph.translators.storage.base import HOST_XATTRS
@@ -73,7 +74,7 @@ async def opened(stack, offline=""):
 
 async def create(stack, path="/f", offline=""):
     async with opened(stack, offline) as vol:
-        await vol.write_text(path, "first")
+        await write_in_place(vol, path, b"first")
         await vol.chmod(path, 0o644)
         await vol.heal()
 
@@ -108,7 +109,7 @@ async def test_existing_sink_keeps_its_owner_and_gains_no_set_id_bit(stack, owne
     for name, uid in zip("abc", (SERVER, SERVER + 1, owner), strict=True):
         set_access(f"{name}/f", uid, 0o644)
     async with opened(stack, offline="c") as vol:
-        await vol.write_text("/f", "second")
+        await write_in_place(vol, "/f", b"second")
         await vol.chmod("/f", 0o6750)
         await vol.utime("/f", (5, 6))
     await heal_and_scrub(stack)

@@ -14,6 +14,7 @@ from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, Call, Loc, fail
 from volgraph.graph.status import Code
 from volgraph.graph.xdata import LOST_KEY
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Cipher, Client, Distribute, Follow, Memory, Posix, Server, Unify
 from volgraph.translators.cluster.afr.mirror.admin import AfrAdmin
 
@@ -78,7 +79,7 @@ def write_all(layers, data):
     with opened(layers) as vol:
         vol.makedirs("/d", exist_ok=True)
         for path in FILES:
-            vol.write_bytes(path, data)
+            write_in_place(vol, path, data)
 
 
 def read_all(layers):

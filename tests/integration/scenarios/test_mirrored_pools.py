@@ -10,6 +10,7 @@ import pytest
 
 import volgraph
 from volgraph.command import main
+from volgraph.testing.in_place import write_in_place
 
 NAMES = [f"/f{number}" for number in range(4)]
 POOLS = """\
@@ -48,7 +49,7 @@ def pools(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def write_all(text: bytes) -> None:
     with volgraph.open_sync("p.vol") as vol:
         for name in NAMES:
-            vol.write_bytes(name, text)
+            write_in_place(vol, name, text)
 
 
 def read_all() -> dict[str, bytes | int | None]:

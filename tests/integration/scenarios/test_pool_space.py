@@ -12,6 +12,7 @@ import volgraph
 from tests.proofs.power_loss.failing_disk import InterceptingDisk
 from volgraph.command import main
 from volgraph.graph import Seams
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators.storage.posix.disk import recovery
 
 pytestmark = pytest.mark.virtual_time
@@ -63,7 +64,7 @@ def test_adopt_frees_space_of_files_moved_between_disks(monkeypatch: pytest.Monk
 def test_space_is_freed_although_moved_file_was_rewritten(command: list[str]) -> None:
     move("film")
     with volgraph.open_sync("p.vol") as vol:
-        vol.write_bytes("/film", b"later")
+        write_in_place(vol, "/film", b"later")
     assert main(command) == 0
     assert nameless_on_a() == 0
     assert Path("b/film").read_bytes() == b"later"

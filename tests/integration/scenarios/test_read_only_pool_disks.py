@@ -258,8 +258,8 @@ async def gfid_of(top: Unify, name: bytes, parent: Any = ROOT_GFID) -> Any:
 def rescued_changed_and_lost() -> None:
     with failing() as vol:
         assert drain_a(vol) == {}
-        vol.write_bytes("/d/0", b"x" * 3000)
-        vol.write_bytes("/d/1", b"later")
+        write_in_place(vol, "/d/0", b"x" * 3000)
+        write_in_place(vol, "/d/1", b"later")
         vol.rename("/d/1", "/d/renamed")
     shutil.rmtree("b")
     os.mkdir("b")

@@ -9,6 +9,7 @@ import volgraph
 from tests.support.rules import blame_mirror
 from tests.support.status import printed_commands
 from volgraph.command import main
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Memory
 from volgraph.translators.storage.memory import MemoryStore
 
@@ -101,7 +102,8 @@ def test_cp_from_arbiter_fails_instead_of_copying_empty_file(disks: Disks, capsy
 def test_accept_requires_anyway_if_file_would_be_rolled_back(disks: Disks, capsys: pytest.CaptureFixture[str]) -> None:
     disks.put("film.mkv", "old")
     (disks.directory / "b").rename(disks.directory / "away")
-    disks.put("film.mkv", "newer")
+    with volgraph.open_sync(disks.spec) as vol:
+        write_in_place(vol, "/film.mkv", b"newer")
     (disks.directory / "away").rename(disks.directory / "b")
     (disks.directory / "a").rename(disks.directory / "dead")
     (disks.directory / "a").mkdir()

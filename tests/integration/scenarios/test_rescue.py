@@ -14,6 +14,7 @@ from tests.support.gluster.volfiles import volume
 from tests.support.rules import blame_mirror
 from tests.support.storage.bricks import fails, in_both_modes, running
 from volgraph.graph import ROOT_GFID, Call, Loc, NewAttributes
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Posix
 from volgraph.translators.storage.posix.disk import rescue
 
@@ -125,7 +126,7 @@ async def test_heal_does_not_repeat_refused_change(tmp_path, monkeypatch, new):
         await vol.heal(verify=True)
         with monkeypatch.context() as patch:
             patch.setattr(rescue, "FILES_MAX", 0)
-            await (vol.unlink("/x") if new is None else vol.write_bytes("/x", new))
+            await (vol.unlink("/x") if new is None else write_in_place(vol, "/x", new))
             patch.setattr(rescue, "RECENT_SECONDS", -1)
             assert not (await vol.heal()).clean
             assert (tmp_path / "a/x").read_bytes() == b"only copy"
@@ -142,7 +143,7 @@ def test_status_names_directory_on_local_and_served_brick(tmp_path):
             for name in "ab":
                 (tmp_path / name / "d" / name).write_bytes(LARGE)
                 vol.stat(f"/d/{name}")
-                vol.write_bytes(f"/d/{name}", b"new")
+                write_in_place(vol, f"/d/{name}", b"new")
                 assert rescued(tmp_path / name) == {f"d/{name}": LARGE}
         output = forked_command("status", spec).stdout
     assert [str(tmp_path / name / RESCUED) in output for name in "ab"] == [True, True]

@@ -40,7 +40,7 @@ def _home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def put(**files: bytes) -> None:
     with volgraph.open_sync("home.vol") as vol:
         for name, data in files.items():
-            vol.write_bytes(f"/{name.replace('_', '.')}", data)
+            write_in_place(vol, f"/{name.replace('_', '.')}", data)
 
 
 def disks_with(name: str) -> set[str]:

@@ -58,7 +58,7 @@ def test_owner_and_client_see_each_others_writes_immediately(spec: str, owner: C
         assert vol.read_bytes("/hello") == b"hello"
         assert owner.evaluate("vol.read_bytes('/mine')") == "b'mine'"
         with vol.open("/log", "ab") as file:
-            owner.evaluate("vol.write_bytes('/log', b'theirs,')")
+            owner.evaluate("(log := vol.open('/log', 'ab')).write(b'theirs,'), log.close()")
             file.write(b"mine")
         assert owner.evaluate("vol.read_bytes('/log')") == "b'theirs,mine'"
     assert owner.finish() == 0

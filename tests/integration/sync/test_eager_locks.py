@@ -18,6 +18,7 @@ from tests.support.protocol.crowds import tls_options
 from tests.support.rules import blame_mirror
 from tests.support.waiting import HANG_SECONDS, until
 from volgraph.graph import Translator
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Cipher, Client, Memory, Server, Unify, WriteBehind
 from volgraph.vfs import portal
 
@@ -89,7 +90,7 @@ async def change_in_turns(spec):
             await vol.rename("/d/put", "/d/renamed")
             blocking.rename("/d/renamed", "/d/put")
             async with vol.open("/d/open", "w+b") as file:
-                blocking.write_bytes("/d/open", b"created")
+                write_in_place(blocking, "/d/open", b"created")
                 await file.pwrite(b"C", 0)
                 blocking.truncate("/d/open", 3)
                 await file.pwrite(b"R", 1)

@@ -15,6 +15,7 @@ from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc
 from volgraph.graph.xdata import SYNC_DIR_ONLY_KEY
 from volgraph.testing import simulated
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Memory
 from volgraph.translators.features.follow.state import new_volume_id
 
@@ -248,7 +249,7 @@ async def test_strict_fsync_makes_the_change_of_another_client_durable(writer_la
 
 async def test_sweep_of_a_file_from_a_later_era_is_no_loss_in_the_root():
     async with cluster("recommended") as (hosts, vol):
-        await vol.write_bytes("/f", b"new.")
+        await write_in_place(vol, "/f", b"new.")
         with hosts.failing_writeback("abc"):
             assert await errno_of(vol.fsync("/f")) == errno.EIO
         await vol.heal()

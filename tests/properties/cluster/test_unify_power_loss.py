@@ -114,7 +114,7 @@ async def test_unsynced_file_that_replaces_another_survives_power_loss_of_all_me
     [
         ("new", "d/free", []),
         ("new", TARGET, [("c0", "fsync"), ("c0", "fsyncdir"), ("names", "fsyncdir")]),
-        (staged_name(b"file", Random(0)).decode(), TARGET, [("names", "fsyncdir")]),
+        (staged_name(b"file", Random(0)).decode(), TARGET, [("c0", "fsyncdir"), ("names", "fsyncdir")]),
     ],
     ids=["free name", "replacement", "put"],
 )

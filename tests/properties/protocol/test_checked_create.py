@@ -21,6 +21,7 @@ from volgraph import testing
 from volgraph.graph import ROOT_GFID, Graph, Loc, Translator
 from volgraph.graph.features import features_of
 from volgraph.graph.xdata import CHECKED_CREATE_KEY
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Client, Memory, Posix, Server
 from volgraph.vfs.resolver import PathResolver
 
@@ -75,7 +76,7 @@ def test_overwriting_files_wastes_only_one_checked_create(monkeypatch):
             await with_files(vol, 4)
             sent = record_messages(monkeypatch)
             for number in range(4):
-                await vol.write_bytes(f"/d/e/{number}", b"new")
+                await write_in_place(vol, f"/d/e/{number}", b"new")
             assert (sent.count("mknod"), sent.count("create")) == (2, 0)
             assert [await vol.read_bytes(f"/d/e/{number}") for number in range(4)] == [b"new"] * 4
 

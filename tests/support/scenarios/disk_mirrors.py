@@ -17,6 +17,7 @@ import pytest
 import volgraph
 from tests.support.mirrors import disk_mirror
 from volgraph import HealReport, VolumeSync
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr
 from volgraph.translators.cluster.afr.mirror.policy import Policy
 
@@ -34,7 +35,7 @@ def write_replicated(*disks: Path, **contents: bytes) -> None:
     """Write files through the volume, with all replicas online."""
     with open_disk_mirror(*disks) as vol:
         for name, data in contents.items():
-            vol.write_bytes(f"/{name}", data)
+            write_in_place(vol, f"/{name}", data)
 
 
 @contextmanager

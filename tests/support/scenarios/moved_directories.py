@@ -2,6 +2,7 @@
 
 import volgraph
 from tests.support.rules import blame_mirror
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Posix
 
 BEFORE = {"f": b"first", "s/g": b"second", "s/same": b"same"}
@@ -32,4 +33,4 @@ def in_use(stack, disks, mode, is_running, out_of_band):
 def change(vol):
     for name, data in AFTER.items():
         if data != BEFORE.get(name):
-            vol.write_bytes(f"/up/p/{name}", data)
+            write_in_place(vol, f"/up/p/{name}", data)

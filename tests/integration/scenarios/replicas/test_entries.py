@@ -690,7 +690,7 @@ def test_write_and_rename_on_different_replicas_merge(a: Path, b: Path, first: b
     write_replicated(a, b, x=b"old")
     writer, renamer = (a, b) if first else (b, a)
     with unmounted(renamer), open_disk_mirror(a, b) as vol:
-        vol.write_bytes("/x", b"new and longer")
+        write_in_place(vol, "/x", b"new and longer")
     with unmounted(writer), open_disk_mirror(a, b) as vol:
         vol.rename("/x", "/y")
     with open_disk_mirror(a, b) as vol:

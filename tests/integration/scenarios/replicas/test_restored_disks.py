@@ -69,7 +69,7 @@ def test_file_written_before_and_after_restore_has_no_conflict(a: Path, b: Path)
     write_replicated(a, b, x=b"longer than before")
     restore(backup, b)
     with open_disk_mirror(a, b) as vol:
-        vol.write_bytes("/x", b"new")
+        write_in_place(vol, "/x", b"new")
     with open_disk_mirror(a, b) as vol:
         vol.rename("/x", "/d/x")
         assert vol.heal(accept="b").clean
@@ -134,7 +134,7 @@ def test_random_renames_and_restores_cause_no_conflict(a: Path, b: Path, seed: i
             there = sorted(name for name in files(a) if not name.endswith("/"))
             old, new = rng.choice(there), rng.choice(["x", "y", "d/x", "d/y"])
             if new in there:
-                vol.write_bytes(f"/{new}", b"%d" % number)
+                write_in_place(vol, f"/{new}", b"%d" % number)
             else:
                 vol.rename(f"/{old}", f"/{new}")
                 vol.write_bytes(f"/{old}", b"%d" % number)
@@ -311,11 +311,11 @@ def test_volume_write_to_restored_disk_alone_is_saved(a: Path, b: Path, by_renam
         write_replicated(a, b, y=b"%d" % number)
     restore(backup, b)
     with unmounted(a), open_disk_mirror(a, b) as vol:
-        vol.write_bytes("/saving" if by_rename else "/x", b"a day's work")
+        write_in_place(vol, "/saving" if by_rename else "/x", b"a day's work")
         if by_rename:
             vol.rename("/saving", "/x")
     with open_disk_mirror(a, b) as vol:
-        vol.write_bytes("/x", b"today's")
+        write_in_place(vol, "/x", b"today's")
         assert vol.heal(accept="b").clean
     assert common_files(a, b) == {"x": b"today's", "x.conflict-b": b"a day's work", "y": b"4"}
 
@@ -333,8 +333,8 @@ def test_mtimes_or_baselines_reduce_conflicts_for_backup_without_xattrs(a: Path,
     shutil.rmtree(b)
     advance_file_clock(CLEARLY_LATER_NS)
     with open_disk_mirror(a, b) as vol:
-        vol.write_bytes("/changed", b"new")
-        vol.write_bytes("/edited", b"new")
+        write_in_place(vol, "/changed", b"new")
+        write_in_place(vol, "/edited", b"new")
         vol.write_bytes("/saving", b"new, too")
         vol.rename("/saving", "/saved")
     times = ["--preserve=timestamps"] if evidence == "mtimes" else []
