@@ -2,7 +2,7 @@
 
 import errno
 import sys
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from types import TracebackType
 from typing import Any, cast
 
@@ -116,32 +116,43 @@ class ReplacingFileSync(FileSync):
 
     _wrapped: ReplacingFile
     _owner: Connection
+    _interrupt: BaseException | None = None
+    """The Ctrl-C or exit that has ended a call. A buffer hides it while it closes this file."""
 
     def __init__(self, file: ReplacingFile, connection: Connection, in_use_by: Callable[[object], Callable[[], None]]):
         super().__init__(file, connection)
         self._earlier_errors = sys.exception(), getattr(sys, "last_exc", None)
         self._leave = in_use_by(self)  # the commit outlasts the open file
 
+    def _wait[**P, R](self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        try:
+            return super()._wait(function, *args, **kwargs)
+        except (KeyboardInterrupt, SystemExit) as error:
+            self._interrupt = error
+            raise
+
     def close(self) -> None:
         if self.closed or self._owner.is_inherited or self._left_behind is not None:
             super().close()  # a dropped file is committed, as its data would have been written in place
             return
         file, handled = self._wrapped, self._if_new(sys.exception())
-        if self._was_interrupted:
+        if (interrupt := self._interrupt) is not None:
+            handled = handled or interrupt
+        elif self._was_interrupted:
             file.write_errno = errno.EINTR
         uncaught = self._if_new(getattr(sys, "last_exc", None)) if self._owner.closed else None
         file.is_abandoned = handled is not None or uncaught is not None
         try:
             super().close()
         finally:
-            self._earlier_errors = None, None
+            self._earlier_errors, self._interrupt = (None, None), None
             self._leave()
         if file.is_abandoned:
             log.warning("%r keeps its old contents, because an exception has ended its writer", self.name)
-        if handled is not None and file.write_errno is None:
+        if handled is not None and (handled is interrupt or file.write_errno is None):
             # An `except` clause that closes the file must not continue as if it had been stored.
             handled.add_note(f"{self.name!s} keeps its old contents, because it was closed during this exception")
             raise handled
 
     def _if_new(self, error: BaseException | None) -> BaseException | None:
-        return None if any(error is each for each in self._earlier_errors) else error
+        return None if id(error) in map(id, self._earlier_errors) else error

@@ -11,6 +11,7 @@ from tests.support.simulation.silence import servers
 from tests.support.simulation.snapshots import NEW, change, contents, require_repaired, settled, work
 from volgraph.graph import ROOT_GFID
 from volgraph.testing import run
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators.cluster.afr.mirror.membership.generations import STRICT_PAUSE_SECONDS
 from volgraph.translators.storage.recent import CHECKPOINT_SECONDS, WHOLE_WORD, WORDS
 
@@ -97,7 +98,7 @@ def test_marks_are_dropped_after_a_suspect_replica_is_forgotten():
 def test_power_loss_leaves_idle_files_verified(names):
     async def main():
         async with settled(names, self_heal_daemon=False) as (cluster, vol):
-            await vol.write_bytes("/d/edited", b"new")
+            await write_in_place(vol, "/d/edited", b"new")
             await anyio.sleep(2)
             for brick in cluster.bricks.values():
                 brick.crash("synced")

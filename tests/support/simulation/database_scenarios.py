@@ -5,6 +5,7 @@ from contextlib import asynccontextmanager
 import anyio
 
 from tests.support.simulation.clock_scenarios import skewed_servers
+from volgraph.testing.in_place import write_in_place
 
 VERSIONS = [{"db": b"old", "db-wal": b"log of the first"}, {"db": b"checkpoint of the second"}]
 
@@ -18,7 +19,7 @@ async def diverged_database(nested=False):
             await vol.write_bytes("/db", b"old")
         for name, version, offline in zip(("db-wal", "db"), VERSIONS, reversed(sides), strict=True):
             async with connect(name, nested, offline) as vol:
-                await vol.write_bytes(f"/{name}", version[name])
+                await write_in_place(vol, f"/{name}", version[name])
             await anyio.sleep(1)
         yield connect
 

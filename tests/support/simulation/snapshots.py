@@ -26,7 +26,7 @@ async def work(vol, seconds):
 
 async def change(vol):
     await vol.put("/d/replaced", b"new")
-    await vol.write_bytes("/d/edited", b"new")
+    await write_in_place(vol, "/d/edited", b"new")
     await vol.fsync("/d/edited")
     await vol.unlink("/d/removed")
     await vol.put("/d/added", b"new")
