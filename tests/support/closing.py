@@ -5,6 +5,8 @@ Closing still syncs. Only its error is dropped, unless the test is marked `check
 
 import logging
 from collections.abc import Iterator
+from contextlib import AbstractContextManager
+from unittest import mock
 
 import pytest
 
@@ -20,10 +22,13 @@ async def _logging_sync(changes: UnsyncedChanges) -> None:
         logging.getLogger("tests.closing").debug("%s", error)
 
 
+def unchecked_closes() -> AbstractContextManager[object]:
+    return mock.patch.object(UnsyncedChanges, "sync", _logging_sync)
+
+
 @pytest.fixture(scope="session", autouse=True)
 def closes_may_fail() -> Iterator[None]:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(UnsyncedChanges, "sync", _logging_sync)
+    with unchecked_closes():
         yield
 
 

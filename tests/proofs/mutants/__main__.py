@@ -45,6 +45,7 @@ from tests.proofs.mutants.transactions import TRANSACTIONS
 from tests.proofs.mutants.trees import TREES
 from tests.proofs.mutants.unreadable_blocks import UNREADABLE_BLOCKS
 from tests.proofs.mutants.unstorable import UNSTORABLE_ENTRIES
+from tests.support.closing import unchecked_closes
 
 __all__ = ["MUTANTS", "Mutant", "Outcome", "majority", "mirror", "run_mutant"]
 
@@ -113,7 +114,8 @@ def run_mutant(mutant: Mutant) -> Outcome:
 
 def main() -> None:
     started = time.perf_counter()
-    outcomes = [run_mutant(mutant) for mutant in MUTANTS]
+    with unchecked_closes():
+        outcomes = [run_mutant(mutant) for mutant in MUTANTS]
     for each in outcomes:
         print(each)
     killed = sum(each.killed for each in outcomes)
