@@ -296,10 +296,11 @@ class UnsyncedChanges:
             return
         call = changed.call.with_xdata({BATCH_FSYNC_KEY: 1} if is_batch else None)
         with ignoring(log, *CANNOT_SYNC):
-            try:
-                await self._sync_as(call, gfid, changed)
-            except PermissionError:  # a change needs no permission to read. Unlike an internal call, this gets losses
-                await self._sync_as(evolve(call, uid=0), gfid, changed)
+            for uid in dict.fromkeys((call.uid, 0)):  # a change needs no permission to read, but a sync does
+                with ignoring(log, errno.EACCES, errno.EPERM):
+                    await self._sync_as(evolve(call, uid=uid), gfid, changed)  # an internal call would get no losses
+                    return
+            await sync_file_systems(self._graph, call)  # a server without root cannot open it either
 
     async def _sync_as(self, call: Call, gfid: Gfid, changed: Unsynced) -> None:
         top = self._graph.front

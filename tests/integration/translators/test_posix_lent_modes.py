@@ -14,6 +14,7 @@ from tests.support.storage.disk_faults import seams_with
 from tests.support.storage.unprivileged import as_user, user_directory
 from tests.support.waiting import HANG_SECONDS, until
 from volgraph.graph import Call
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Posix
 from volgraph.translators.storage.posix.disk.access_checks import with_owner_access
 
@@ -26,6 +27,7 @@ def run_as_user(scenario):
         as_user("asyncio", scenario, second)
 
 
+@pytest.mark.checks_close
 @pytest.mark.parametrize("stack", ["local", "served"])
 @pytest.mark.parametrize("strict", [False, True], ids=["blame", "strict"])
 def test_heal_copies_original_modes(strict, stack):
@@ -42,7 +44,7 @@ def test_heal_copies_original_modes(strict, stack):
             async def write(name, data):
                 if "-d" in name:
                     await vol.makedirs(name, exist_ok=True)
-                await vol.write_bytes(f"{name}/{data}" if "-d" in name else name, data.encode())
+                await write_in_place(vol, f"{name}/{data}" if "-d" in name else name, data.encode())
                 await vol.setxattr(name, "user.note", data.encode())
 
             for name in modes:
