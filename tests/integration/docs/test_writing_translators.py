@@ -155,7 +155,7 @@ def test_cache_example_drops_only_what_another_client_changed():
             for name in b"changed", b"unchanged":
                 await reader.write_bytes(name, b"old")
                 cache.cached[(await cache.lookup(Call(), Loc(parent=ROOT_GFID, name=name))).iatt.gfid] = name
-            await writer.write_bytes("/changed", b"new")
+            await write_in_place(writer, "/changed", b"new")
             await anyio.sleep(1)
             assert list(cache.cached.values()) == [b"unchanged"]
 

@@ -12,6 +12,7 @@ from tests.support.cluster.bench import afr_of, mirror
 from tests.support.rules import blame_mirror
 from tests.support.waiting import until
 from volgraph.graph import Loc
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Client, Posix, Server
 from volgraph.translators.cluster.afr.default.heal import batch
 from volgraph.translators.cluster.afr.default.heal.entry import RULE_TEXTS
@@ -53,7 +54,7 @@ class Disks:
     async def fill(self, data=b"old", offline="", paths=FILES):
         async with self.open(offline) as volume:
             for path in paths:
-                await volume.write_bytes(path, data)
+                await write_in_place(volume, path, data)
 
     async def heal(self, options=None, **request):
         """Heal, and return the INFO lines."""

@@ -20,6 +20,7 @@ from tests.support.simulation.silence import briefly, servers
 from volgraph.graph.runtime import syscalls
 from volgraph.graph.xdata import HostOwned
 from volgraph.testing import OK, short
+from volgraph.testing.in_place import write_in_place
 from volgraph.translators.cluster.afr.strict import batches
 from volgraph.translators.cluster.afr.strict.batches import BATCH_SECONDS, FILES_MIN, Batch
 from volgraph.translators.common.parking import Request
@@ -40,7 +41,7 @@ def ended():
 async def write_files(vol, text=b"old", count=FILES, size=1):
     await vol.makedirs("/d", exist_ok=True)
     for number in range(count):
-        await vol.write_bytes(f"/d/{number}", b"%b %d;" % (text, number) * size)
+        await write_in_place(vol, f"/d/{number}", b"%b %d;" % (text, number) * size)
 
 
 async def with_new_disk(names="abc", **files):

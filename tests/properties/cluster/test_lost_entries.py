@@ -111,7 +111,7 @@ async def test_move_is_durable_or_reported_by_both_directories(kind):
 async def test_synced_and_refused_changes_are_not_reported(kind):
     async with cluster(kind) as (hosts, vol):
         assert await errno_of(vol.graph.top.unlink(Call(), Loc(parent=ROOT_GFID, name=b"none"), 0)) == errno.ENOENT
-        await vol.write_bytes("/f", b"in place")
+        await write_in_place(vol, "/f", b"in place")
         await vol.link("/f", "/d/link")
         await hosts.crash("abc")
         assert (await two_fsyncs(vol), await two_fsyncs(vol, "/d")) == (NEVER, ONCE)

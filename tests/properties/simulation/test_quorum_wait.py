@@ -436,7 +436,7 @@ async def test_served_mirror_stalls_no_client():
 async def test_reload_switches_the_option_and_does_not_wait_for_calls():
     async with running() as site:
         volume = await site.open(mirror(), reloadable=True)
-        assert volume._caller.top.writev is volume.graph.front.writev
+        assert not volume._caller.front.waits
         await volume.reconfigure(mirror(WAIT))
         await site.stop()
         async with anyio.create_task_group() as group:

@@ -20,7 +20,8 @@ async def try_step(vol, step):
     name, *paths = step.split()
     try:
         if name == "write_bytes":
-            await write_in_place(vol, f"/{paths[0]}", b"new")
+            write = write_in_place if isinstance(vol, volgraph.Volume) else lambda _, *args: vol.write_bytes(*args)
+            await write(vol, f"/{paths[0]}", b"new")
         else:
             await getattr(vol, name)(*[f"/{path}" for path in paths])
     except OSError as error:

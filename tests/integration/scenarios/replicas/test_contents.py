@@ -133,7 +133,7 @@ def test_edit_on_stale_brick_becomes_conflict_copy(a: Path, b: Path, save: Save)
 def test_write_before_heal_skips_stale_replica_only_if_edited(a: Path, b: Path, edited: bool) -> None:
     write_replicated(a, b, x=b"old")
     with unmounted(b), open_disk_mirror(a, b) as vol:
-        vol.write_bytes("/x", b"new")
+        write_in_place(vol, "/x", b"new")
     if edited:
         (b / "x").write_bytes(b"edited")
     with open_disk_mirror(a, b) as vol, vol.open("/x", "r+b") as file:
@@ -155,7 +155,7 @@ def test_utime_on_stale_replica_causes_no_conflict(a: Path, b: Path) -> None:
 def test_edit_on_stale_brick_survives_unlink_or_replace(a: Path, b: Path, change: str) -> None:
     write_replicated(a, b, x=b"old", y=b"another")
     with unmounted(b), open_disk_mirror(a, b) as vol:
-        vol.write_bytes("/x", b"new")
+        write_in_place(vol, "/x", b"new")
     (b / "x").write_bytes(b"edited")
     with open_disk_mirror(a, b) as vol:
         vol.unlink("/x") if change == "removed" else vol.rename("/y", "/x")

@@ -24,6 +24,7 @@ from tests.support.scenarios.disk_mirrors import (
 )
 from volgraph.admin.encoding import report_as_json, report_from_json
 from volgraph.command import main
+from volgraph.testing.in_place import write_in_place
 from volgraph.testing.sweeps.injection import OK, FaultInjector, failing
 from volgraph.translators import Posix
 from volgraph.translators.common.cluster import database_of
@@ -295,7 +296,7 @@ def test_log_is_refused_if_only_a_stale_replica_can_create_it(a, b) -> None:
 def test_source_may_be_the_replica_that_removed_or_renamed_the_database(a, b, is_renamed) -> None:
     write_replicated(a, b, **{"x": b"old", "x-wal": b"old log"})
     with unmounted(b), open_disk_mirror(a, b) as vol:
-        vol.write_bytes("/x", b"newer")
+        write_in_place(vol, "/x", b"newer")
         for suffix in ("", "-wal"):
             vol.rename(f"/x{suffix}", f"/y{suffix}") if is_renamed else vol.unlink(f"/x{suffix}")
     with unmounted(a):
