@@ -137,7 +137,7 @@ def test_direct_cluster_edit_survives_conflicting_offline_mirror_write(hybrid: H
     with volgraph.open_sync(hybrid.spec) as vol:
         vol.utime("/f1", (10**9, 10**9))
     with volgraph.open_sync(hybrid.volume.url) as vol:
-        vol.write_bytes("/f1", edit)
+        write_in_place(vol, "/f1", edit)
     for brick in (0, 1):
         hybrid.volume.kill_brick(brick)
     with volgraph.open_sync(hybrid.spec) as vol:

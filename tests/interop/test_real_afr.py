@@ -340,7 +340,7 @@ async def test_heal_log_names_objects_by_path(pair: Pair, caplog: pytest.LogCapt
         await volume.graph.top.rest()
         pair.bricks[1].kill()
         await wait_for_child(volume, 1, State.DOWN)
-        await volume.write_bytes("/written", b"newer")
+        await write_in_place(volume, "/written", b"newer")
         await volume.unlink("/d/removed")
         pair.bricks[1].start()
         await wait_for_child(volume, 1, State.UP)

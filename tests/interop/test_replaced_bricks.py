@@ -62,6 +62,7 @@ def test_replica_blamed_by_arbiter_needs_explicit_resolution(cluster):
     with volgraph.open_sync(volume.url) as vol:
         wait_for_all(vol)
         vol.write_bytes("/f", b"old")
+        vol.fsync("/")  # or the close would blame the first brick for the root, and GlusterFS replace no other
         volume.kill_brick(0)
         write_in_place(vol, "/f", b"newer")
     volume.start()

@@ -4,10 +4,12 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import volgraph
 from tests.support.gluster.sessions import Commands
 from volgraph.translators import Afr
+from volgraph.unsynced import UnsyncedChanges
 
 DIRECT = ("truncate", "chmod", "chown", "removexattr", "mkdir", "rmdir", "unlink", "rename", "link", "symlink", "mknod")
 """The commands that map directly to `Volume` methods."""
@@ -16,7 +18,8 @@ DIRECT = ("truncate", "chmod", "chown", "removexattr", "mkdir", "rmdir", "unlink
 @contextmanager
 def connected(volfile: Path, log: Path, bricks: Sequence[str]) -> Iterator[Commands]:
     del log, bricks
-    with volgraph.open_sync(volfile) as volume:
+    without_last_sync = mock.patch.object(UnsyncedChanges, "sync", mock.AsyncMock())  # GlusterFS's client sends none
+    with without_last_sync, volgraph.open_sync(volfile) as volume:
         afr = volume.graph.top
         assert isinstance(afr, Afr)
         files: dict[int, Any] = {}
