@@ -114,7 +114,7 @@ def spec(cluster):
 
 def write(spec, data):
     with volgraph.open_sync(spec) as vol:
-        vol.write_bytes("/file", data)
+        write_in_place(vol, "/file", data)
 
 
 def assert_becomes_healthy(spec):
