@@ -11,9 +11,10 @@ from volgraph.graph.runtime.brick_record import BrickRecord, Formattable
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import Remedy, refusal
 from volgraph.translators.common.mountpoints import create_on_empty_disk
+from volgraph.volspec import Params
 
 from ..opening import graph_of
-from .common import UsageError
+from .common import UsageError, params
 from .init_local import check_no_nested_mount, has_files
 
 
@@ -31,10 +32,12 @@ def blank_bricks(graph: Graph) -> dict[str, str]:
     }
 
 
-async def format_bricks(spec: str, names: Iterable[str], is_new_disk: bool = False) -> None:
+async def format_bricks(
+    spec: str, names: Iterable[str], is_new_disk: bool = False, values: Params | None = None
+) -> None:
     """Format these bricks. Unless `is_new_disk`, raise ENODEV for one that the spec has used: its disk is absent."""
     for name in names:
-        graph = graph_of(spec, name)
+        graph = graph_of(spec, name, values)
         (brick,) = find_all(graph.nodes, Formattable).values()
         if is_new_disk or brick.brick_record is None or not brick.brick_record.may_have(brick.directory):
             create_on_empty_disk(Disk(), brick.directory)
@@ -45,7 +48,7 @@ async def format_bricks(spec: str, names: Iterable[str], is_new_disk: bool = Fal
 
 async def format_new_disks(args: argparse.Namespace) -> list[str]:
     """Format the blank bricks of a spec, or those that are given as members. Return their directories."""
-    graph = graph_of(args.spec, serve=False)
+    graph = graph_of(args.spec, params=params(args), serve=False)
     known = [node.name for node in find_all(graph.nodes, Formattable)]
     if not known:
         raise UsageError(f"{args.spec} has no local brick", "run this on the server, with the server's spec")
@@ -55,7 +58,7 @@ async def format_new_disks(args: argparse.Namespace) -> list[str]:
     blank = {name: directory for name, directory in blank_bricks(graph).items() if name in (args.members or known)}
     for directory in blank.values():
         _require_empty(directory)
-    await format_bricks(args.spec, blank, is_new_disk=True)
+    await format_bricks(args.spec, blank, is_new_disk=True, values=params(args))
     return [*blank.values()]
 
 

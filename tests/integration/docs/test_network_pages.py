@@ -139,7 +139,8 @@ def test_pair_grows_into_a_tree_that_survives_the_documented_failures(reader: Re
     reader.follow(section(MIRROR_TREES, "Grow a pair into a tree"))
     reader.follow(section(MIRROR_TREES, "Restart an inner server"))
 
-    reader.run("kill -KILL $(cat west2.pid) && rm -r west2")  # replace a leaf
+    reader.run("kill -KILL $(cat west2.pid) && rm -r west2 && mkdir west2")  # replace a leaf
+    reader.run("volgraph init --set name=west2 --set port=24122 --new-disk leaf.vol west2")
     reader.run("./start.sh west2 &")
     west = "--set name=west --set port=24120 --set first=127.0.0.1:24121 --set second=127.0.0.1:24122"
     reader.run(f"volgraph accept inner.vol west2 {west}")
