@@ -116,7 +116,7 @@ class SavedTails:
             loc = await self._find(gfid)
             stored = await read_in_full(self.node.child, _call(), Fd(loc.gfid), _PREAMBLE.size + size_max, 0)
         except OSError as error:
-            if error.errno not in (*ABSENT, errno.EBADMSG, errno.EACCES):  # whoever may not read one saves none either
+            if error.errno not in (*ABSENT, errno.EBADMSG, errno.EACCES):  # a user without read access saves none
                 raise
             return None
         if len(stored) < _PREAMBLE.size or stored[:4] != _MAGIC:

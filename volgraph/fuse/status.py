@@ -88,7 +88,7 @@ def outcome_listener(sign: bytes) -> socket.socket:
     """Return a socket that receives only from the liveness socket of this name. Raise ECONNREFUSED if that is gone."""
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
     try:
-        listener.connect(b"\0" + sign[1:])  # first, so that nobody else can send to it
+        listener.connect(b"\0" + sign[1:])  # first, so that no other process can send to it
         listener.bind(b"\0outcome-" + sign[1:] + b"-" + secrets.token_hex(4).encode())
     except OSError:
         listener.close()

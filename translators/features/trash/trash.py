@@ -227,7 +227,7 @@ def _announced_size(call: Call) -> int:
 
 
 def _is_of_staged_file(change: Change) -> bool:
-    """Return whether a change destroys a staged file, which nobody has seen under its final name."""
+    """Return whether a change destroys a staged file, which has never been visible under its final name."""
     return change.from_put and change.fop != "rename"
 
 
