@@ -25,6 +25,7 @@ lazy from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 lazy from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 
 from volgraph.graph import Buffer, SecretFile, host
+from volgraph.graph.extras import install_hint
 from volgraph.volspec import EncodingError, decode_text
 
 type Random = Callable[[int], bytes]
@@ -286,6 +287,5 @@ def secret_problems(key_file: str | None, passphrase_file: str | None) -> list[t
         return [("passphrase-file", "both key-file and passphrase-file are given", "keep one of them")]
     if (key_file or passphrase_file) and find_spec("cryptography") is None:
         option = "key-file" if key_file else "passphrase-file"
-        install = 'in the volgraph checkout, run: pip install ".[cipher]"'
-        return [(option, "encryption needs the package cryptography", install)]
+        return [(option, "encryption needs the package cryptography", install_hint("cryptography"))]
     return []

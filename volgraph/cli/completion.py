@@ -9,6 +9,8 @@ from typing import Any
 
 lazy import shtab
 
+from volgraph.graph.extras import install_hint
+
 from . import COMMAND_ALIASES, COMMANDS
 from .common import UsageError, add_command
 from .parser import MainParser
@@ -32,7 +34,7 @@ def register(commands: Any) -> None:
 
 def completion(args: argparse.Namespace) -> None:
     if find_spec("shtab") is None:
-        raise UsageError("completion needs the package shtab", 'in the volgraph checkout, run: pip install ".[cli]"')
+        raise UsageError("completion needs the package shtab", install_hint("shtab"))
     parser = MainParser(prog="volgraph")
     commands = parser.add_subparsers(parser_class=argparse.ArgumentParser)
     _register_all(commands)

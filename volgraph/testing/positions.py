@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import attrs
 
 from volgraph.graph import Capability, Translator, all_capabilities, children_first, misplaced_nodes
+from volgraph.graph.extras import install_hint
 from volgraph.graph.graph import sites_of, written_children
 from volgraph.restart import rebuilt
 from volgraph.translators import Afr, Cipher, Follow, Memory, Trash, Unify
@@ -191,7 +192,7 @@ WITH_CIPHER = ("above-cipher", "below-cipher")
 def obstacles(subject: Subject, position: str) -> Iterator[str]:
     """Yield the reasons why a position cannot be tested. Apart from a missing package, these are declarations."""
     if position in WITH_CIPHER and find_spec("cryptography") is None:
-        yield 'a cipher needs the package cryptography; in the volgraph checkout, run: pip install ".[cipher]"'
+        yield f"a cipher needs the package cryptography; {install_hint('cryptography')}"
         return
     top = POSITIONS[position].stack(subject)
     yield from (problem.message for problem in misplaced_nodes(top))

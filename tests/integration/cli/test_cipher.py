@@ -78,7 +78,7 @@ def test_without_cryptography_only_a_spec_with_a_cipher_fails(key, tmp_path):
 
     assert done.returncode == 0, done.stderr
     assert "c.vol:7:" in done.stdout + done.stderr
-    assert 'in the volgraph checkout, run: pip install ".[cipher]"' in done.stdout + done.stderr
+    assert "-m pip install cryptography" in done.stdout + done.stderr
 
 
 @pytest.mark.anyio

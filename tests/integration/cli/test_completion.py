@@ -13,6 +13,7 @@ from tests.support.commands import command
 from tests.support.waiting import HANG_SECONDS
 from volgraph.cli import COMMANDS
 from volgraph.command import main
+from volgraph.graph.extras import install_hint
 
 COMPLETIONS = {
     "unmo": "unmount",
@@ -84,5 +85,5 @@ def test_missing_shtab_error_names_the_extra(monkeypatch, capsys):
     assert main(["completion", "bash"]) == 2
     assert capsys.readouterr() == (
         "",
-        'volgraph: completion needs the package shtab\nhint: in the volgraph checkout, run: pip install ".[cli]"\n',
+        f"volgraph: completion needs the package shtab\nhint: {install_hint('shtab')}\n",
     )

@@ -143,7 +143,7 @@ def test_dry_run_writes_nothing():
 
 def test_missing_cryptography_names_the_extra(monkeypatch):
     monkeypatch.setattr(layout, "find_spec", lambda name: None)
-    assert ".[cipher]" in refused("--deploy", "D", "data.vol", *THREE, status=2)
+    assert "pip install cryptography" in refused("--deploy", "D", "data.vol", *THREE, status=2)
 
 
 @pytest.mark.parametrize(

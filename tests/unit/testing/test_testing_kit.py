@@ -32,7 +32,7 @@ def test_missing_hypothesis_error_has_install_hint() -> None:
 
     printed = subprocess.run([sys.executable, "-c", script], check=True, capture_output=True, text=True).stdout
 
-    assert printed.count('needs hypothesis; in the volgraph checkout, run: pip install ".[test]"') == 2
+    assert printed.count("-m pip install hypothesis") == 2
 
 
 def test_help_works_without_hypothesis() -> None:

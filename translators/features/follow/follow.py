@@ -33,6 +33,7 @@ from volgraph.graph import (
 )
 from volgraph.graph import options as kinds
 from volgraph.graph.admin import Diagnosable, Extractable, Following, LocalDisk, find_all
+from volgraph.graph.extras import install_hint
 from volgraph.graph.following import RestorePoint, RestoreProgress, RestoreReport, RestoreRequest
 from volgraph.graph.linking.placement import misplaced_nodes, placement_of
 from volgraph.graph.linking.render import options_set
@@ -178,8 +179,7 @@ class Follow(Translator, HoldsSecrets, Placed, Extractable):
             yield "url", "both url and target are given", "keep one; for two copies, use two features/follow volumes"
         elif self.url:
             if find_spec("obstore") is None:
-                install = 'in the volgraph checkout, run: pip install ".[bucket]"'
-                yield "url", "a bucket needs the package obstore", install
+                yield "url", "a bucket needs the package obstore", install_hint("obstore")
         elif self.target:
             for key in {"endpoint", "region", "credentials-file", "instance-credentials"} & options_set(self).keys():
                 yield key, f"option '{key}' applies only to a bucket", "remove it"

@@ -15,6 +15,7 @@ from typing import Any
 
 import anyio
 
+from volgraph.graph.extras import install_hint
 from volgraph.translators.common.encryption import new_key_file
 
 from ..common import UsageError
@@ -44,9 +45,7 @@ end-volume
 async def demo_offsite() -> int:
     """Run the demo in a temporary directory, which is removed afterwards. Return the exit status."""
     if find_spec("cryptography") is None:
-        raise UsageError(
-            "demo --offsite needs the package cryptography", 'in the volgraph checkout, run: pip install ".[cipher]"'
-        )
+        raise UsageError("demo --offsite needs the package cryptography", install_hint("cryptography"))
     with temporary_workdir() as workdir:
         return await Demo(workdir).run()
 

@@ -15,6 +15,7 @@ from pathlib import Path
 
 from attrs import define, field
 
+from volgraph.graph.extras import install_hint
 from volgraph.graph.host import IS_WINDOWS
 from volgraph.graph.runtime.local_files import privacy_warning, sync_directory, sync_file
 from volgraph.graph.status import Remedy, refusal
@@ -37,9 +38,7 @@ FORMAT_FILE, FORMAT = "format", b"1\n"
 
 def require_cryptography() -> None:
     if find_spec("cryptography") is None:
-        raise UsageError(
-            "certificates need the package cryptography", 'in the volgraph checkout, run: pip install ".[cipher]"'
-        )
+        raise UsageError("certificates need the package cryptography", install_hint("cryptography"))
 
 
 @contextmanager
