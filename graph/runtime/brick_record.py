@@ -6,13 +6,15 @@ so it is not formatted. The record cannot be on the bricks, because all of them 
 It is the file `.NAME.bricks` beside the spec. If that cannot be written, it is in the user's state directory.
 Its lines are `HEADER`, which ends in the version, optionally `UNFINISHED`, and `brick PATH` for each directory. One
 below that of the spec has a relative and an absolute line, so that the spec can move with it or without it.
+
+Processes may share a spec with different parameters, so a writer locks the record's directory, and reads it again.
 """
 
 import errno
 import os
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
 lazy import hashlib
@@ -68,25 +70,23 @@ class BrickRecord:
         with self._lock:
             self._load()  # another process may have added bricks
             if not self.may_have(directory):
-                self._directories |= dict.fromkeys(self._lines(directory))
-                self._store()
+                self._update(lambda: self._directories.update(dict.fromkeys(self._lines(directory))))
 
     def reset(self, is_unfinished: bool) -> None:
         """Discard the record of a former spec that had the same name."""
         self._remove()
         self._directories.clear()
-        self._is_unknown, self.is_unfinished = False, is_unfinished
+        self._is_unknown = self.is_unfinished = False
         if is_unfinished:
-            self._store()
+            self._update(lambda: self._set_unfinished(True))
 
     def finish(self) -> None:
         """Clear `is_unfinished`. A spec without local bricks then needs no record."""
         if self.is_unfinished and not self._is_unknown:
-            self.is_unfinished = False
-            if self._directories:
-                self._store()
-            else:
-                self._remove()
+            self._update(lambda: self._set_unfinished(False))
+
+    def _set_unfinished(self, is_unfinished: bool) -> None:
+        self.is_unfinished = is_unfinished
 
     def _lines(self, directory: str) -> list[bytes]:
         path = Path(os.path.abspath(directory))
@@ -103,20 +103,32 @@ class BrickRecord:
                 log.info("the brick record %s is unreadable, so no brick formats itself: %s", path, error)
                 self._is_unknown = True
 
-    def _store(self) -> None:
-        bricks = list(self._directories)[-DIRECTORIES_MAX:]
-        lines = [HEADER, UNFINISHED, *bricks] if self.is_unfinished else [HEADER, *bricks]
+    def _update(self, change: Callable[[], None]) -> None:
+        """Load, change and store the record, under the lock of the first place that can be written."""
         failure = OSError(errno.ENOENT, "this user has no state directory")
         for place in self._places:
             try:
-                for path in place:
-                    local_files.make_directories(path.parent)
-                    local_files.replace_file(path, b"\n".join(lines) + b"\n")
+                local_files.make_directories(place[0].parent)
+                with local_files.lock_directory(place[0].parent):
+                    self._load()
+                    change()
+                    self._store(place)
                 return
             except OSError as error:
                 log_ignored(log, error)
                 failure = error
         raise failure
+
+    def _store(self, place: list[Path]) -> None:
+        if self._is_unknown:
+            return
+        if not self._directories and not self.is_unfinished:
+            self._remove()
+            return
+        bricks = list(self._directories)[-DIRECTORIES_MAX:]
+        lines = [HEADER, UNFINISHED, *bricks] if self.is_unfinished else [HEADER, *bricks]
+        for path in place:
+            local_files.replace_file(path, b"\n".join(lines) + b"\n")
 
     def _remove(self) -> None:
         for path in filter(os.path.lexists, self._files):

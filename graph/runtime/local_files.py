@@ -243,6 +243,40 @@ def replace_file(path: Path, contents: bytes) -> None:
     sync_directory(path.parent)
 
 
+LOCK_SECONDS = 5.0
+LOCK_POLL_SECONDS = 0.005
+
+
+@contextmanager
+def lock_directory(path: Path) -> Iterator[None]:
+    """Exclude the other processes and threads that lock a directory. This does nothing on Windows.
+
+    Any user who can read the directory can hold the lock, so raise ETIMEDOUT after `LOCK_SECONDS`.
+    """
+    if sys.platform == "win32":
+        yield
+        return
+    fd, until = os.open(path, os.O_RDONLY | os.O_DIRECTORY), time.monotonic() + LOCK_SECONDS
+    try:
+        while not _try_lock(fd):
+            if time.monotonic() >= until:
+                raise OSError(errno.ETIMEDOUT, "another process keeps the directory locked", str(path))
+            time.sleep(LOCK_POLL_SECONDS)
+        try:
+            yield
+        finally:
+            fcntl.flock(fd, fcntl.LOCK_UN)  # closing is not enough if the process has forked
+    finally:
+        os.close(fd)
+
+
+def _try_lock(fd: int) -> bool:
+    with suppress(BlockingIOError):
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        return True
+    return False
+
+
 @contextmanager
 def renaming_alone(lock: Path) -> Iterator[None]:
     """Windows renames an open handle, so two renames of one file could both succeed. Wait up to ten seconds."""

@@ -2,6 +2,7 @@
 
 import errno
 import os
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -106,6 +107,31 @@ def test_read_only_directory_moves_the_record_to_the_state_directory(spec, read_
     BrickRecord(spec).add("/mnt/a")
     assert (os.listdir(spec.parent), len(os.listdir(tmp_path / "state/volgraph/specs"))) == (["m.vol"], 1)
     assert BrickRecord(spec).may_have("/mnt/a")
+
+
+@pytest.mark.parametrize("is_read_only", [False, True])
+def test_concurrent_additions_are_all_recorded(spec, request, is_read_only):
+    if is_read_only:
+        request.getfixturevalue("read_only")
+    bricks = [f"/mnt/{number}" for number in range(8)]
+    with ThreadPoolExecutor(len(bricks)) as pool:
+        list(pool.map(BrickRecord.add, [BrickRecord(spec) for _ in bricks], bricks))
+    assert list(filter(BrickRecord(spec).may_have, bricks)) == bricks
+
+
+def test_finish_keeps_the_bricks_of_another_process(spec):
+    record = BrickRecord(spec)
+    record.reset(is_unfinished=True)
+    BrickRecord(spec).add("/mnt/a")
+    record.finish()
+    assert (BrickRecord(spec).may_have("/mnt/a"), BrickRecord(spec).is_unfinished) == (True, False)
+
+
+def test_directory_that_stays_locked_moves_the_record_to_the_state_directory(spec, monkeypatch):
+    monkeypatch.setattr(local_files, "LOCK_SECONDS", 0)
+    with local_files.lock_directory(spec.parent):
+        BrickRecord(spec).add("/mnt/a")
+    assert (os.listdir(spec.parent), BrickRecord(spec).may_have("/mnt/a")) == (["m.vol"], True)
 
 
 def test_record_is_not_written_into_a_brick(spec):
