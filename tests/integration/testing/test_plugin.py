@@ -1,6 +1,8 @@
 """The pytest plugin, run in a separate pytest process."""
 
 import shlex
+import subprocess
+import sys
 
 import pytest
 
@@ -88,6 +90,52 @@ def write(directory):
 def check(directory, promised):
     assert not promised or (directory / "a/b").read_text() == "1"
 """
+
+
+UNRELATED = """
+import sys
+
+
+class ApiError(Exception):
+    def __getattr__(self, name):
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return self.args[0][name]
+
+
+def test_error_without_attributes():
+    raise ApiError({"code": 404})
+
+
+def test_failure_has_not_loaded_the_kit():
+    assert "volgraph.graph" not in sys.modules
+
+
+def test_error_like_a_check_failure():
+    from volgraph.testing import CheckFailed
+
+    raise ApiError({"report": "its own", "replay": "its own"})
+"""
+
+
+def test_plugin_leaves_the_errors_of_unrelated_tests_alone(tmp_path):
+    (tmp_path / "test_it.py").write_text(UNRELATED)
+
+    output = run_pytest(tmp_path)
+
+    assert "2 failed, 1 passed" in output, output
+    assert "--volgraph-replay" not in output
+
+
+def test_plugin_imports_nothing_but_itself_and_the_standard_library():
+    script = (
+        "import pytest, sys; old = {*sys.modules}; import volgraph.testing.plugin; print(*sys.modules.keys() - old)"
+    )
+
+    loaded = subprocess.run([sys.executable, "-c", script], check=True, capture_output=True, text=True).stdout.split()
+
+    own = {name for name in loaded if name.partition(".")[0] not in sys.stdlib_module_names}
+    assert own == {"volgraph", "volgraph.testing", "volgraph.testing.plugin", "volgraph.testing._options"}
 
 
 def test_plugin_imports_lazily_and_provides_options_and_fixtures(tmp_path):
