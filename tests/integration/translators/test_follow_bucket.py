@@ -401,3 +401,74 @@ async def test_clock_of_the_bucket_is_the_date_of_a_new_object(s3):
     s3.clock = lambda: 1_700_000_000
     async with target_of(s3) as target:
         assert await target.read_clock("clock") == 1_700_000_000 * 10**9
+
+
+# --- errors that name their cause -------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("text", "value"),
+    [
+        ("NAME=key  # backup", "key"),
+        ("export NAME='key'\t# it's the 'old' one", "key"),
+        ("[default] ; profile\nname = key ; backup\n# NAME=old", "key"),
+        ("NAME= # none", ""),
+        ('NAME="a #b" # c', "a #b"),
+        ("NAME=a#b;c", "a#b;c"),
+    ],
+)
+def test_comment_in_credentials_file_is_no_part_of_a_value(text, value, tmp_path):
+    (tmp_path / "keys").write_text(text)
+
+    assert bucket.read_credentials(str(tmp_path / "keys"))["NAME"] == value
+
+
+@pytest.mark.parametrize("reply", [(301, "PermanentRedirect"), (400, "AuthorizationHeaderMalformed")])
+async def test_error_for_bucket_in_another_region_names_the_option(s3, reply):
+    s3.fault = lambda request: reply
+    async with opened(s3) as volume:
+        (failure,) = (await volume.heal()).failed
+
+    assert "option region" in failure.reason
+
+
+@pytest.mark.parametrize("code", ["ConditionalRequestConflict", "OperationAborted"])
+async def test_write_is_repeated_after_a_conflict(s3, code):
+    conflict = refusing(1, 409, code)
+    s3.fault = lambda request: request.method == "PUT" and conflict(request)
+    async with opened(s3) as volume:
+        await send(volume, {"/f": b"data"})
+
+    assert s3.objects["home/f"].data == b"data"
+
+
+@pytest.mark.parametrize("key", ["home/a//b", "home//", "home/a/../b"])
+async def test_foreign_key_that_prevents_a_listing_is_named_and_allows_a_restore(s3, key):
+    async with opened(s3) as volume:
+        await send(volume, {"/f": b"old", "/removed": b"gone"})
+        await volume.unlink("/removed")
+        await send(volume, {"/f": b"new", "/empty": b""})
+        tree, (first, *_) = await tree_of(volume), await volume.admin.restore_points("/f")
+        s3.store(key, b"")
+
+        (failure,) = (await volume.heal()).failed
+        assert f'"{key}"' in failure.reason
+        assert await restored(s3) == tree
+        assert (await volume.admin.restore(as_of=first.time, to="/then")).notes == []
+        assert [await volume.read_bytes(f"/then/{name}") for name in ("f", "removed")] == [b"old", b"gone"]
+
+        del s3.objects[key]
+        await send(volume, {})
+
+
+async def test_target_that_cannot_be_listed_is_not_taken_over(s3):
+    async with opened(s3) as volume:
+        await send(volume, {"/f": b"data"})
+    s3.store("home/a//b", b"foreign")
+
+    async with opened(s3) as volume:
+        report = await volume.admin.restore()
+        assert (await volume.read_bytes("/f"), report.took_over, report.missed) == (b"data", False, 1)
+
+        del s3.objects["home/a//b"]
+        assert (await volume.admin.restore()).took_over

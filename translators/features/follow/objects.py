@@ -20,13 +20,11 @@ from volgraph.translators.common.encryption import Unsealer
 from .catalog import SMALL_BYTES, Row
 from .helpers import Locks, paced, run_steps
 from .store import MARKER, OLD, OTHER, OTHER_KEY, UNINDEXED, Outdated, Store, bytes_of, old_key, own_key, sha256_in
-from .target import NO_SPACE, RESERVED, STAGING, Archived, CopyAbandoned, KeyRefused, Metadata, Source
+from .target import NO_SPACE, RESERVED, STAGING, UNKNOWN_ETAG, Archived, CopyAbandoned, KeyRefused, Metadata, Source
 
 log = get_logger("follow")
 
 DELETE_BATCH = 1000
-UNKNOWN_ETAG = "?"
-"""Stands for the etag after a write that failed, and may still have taken effect."""
 
 
 def _is_path(key: str) -> bool:

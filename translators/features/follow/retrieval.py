@@ -31,7 +31,7 @@ from .helpers import paced, reason_of
 from .history import Version, is_within
 from .state import volume_id
 from .store import MARKER, META, OTHER, OTHER_KEY, Store, bytes_of, described_by, own_key
-from .target import RESERVED, Archived, Metadata
+from .target import RESERVED, Archived, Metadata, Unlistable
 
 log = get_logger("follow")
 
@@ -46,6 +46,7 @@ MISSED = (RestoreOutcome.EXISTS, RestoreOutcome.FAILED)
 DAMAGED, MISSING = "it is damaged on the target", "it is missing on the target"
 NO_CHECKSUM = "the index has no checksum for this version"
 THINNED = "its version of that time has been thinned"
+UNLISTED = "files that were uploaded but not yet indexed may be missing"
 SHARDS = b".shard"
 SHARD = re.compile(re.escape(SHARDS) + rb"/([0-9a-f-]{36})\.[0-9]+")
 """A block of `features/shard`, named after the gfid of its file."""
@@ -62,6 +63,7 @@ class Retrieval:
         self._noted = Counter[bool]()
         self._failures = 0
         self._is_target_offline = False
+        self._listing_error: Unlistable | None = None
         self._sharded = set[str]()
         """The gfids of the files whose rows describe only their first block."""
 
@@ -79,10 +81,11 @@ class Retrieval:
     async def _select_state(self) -> None:
         """Fill the catalog's rows with the requested state, and describe that in the report."""
         store, request, report = self._store, self._request, self._report
-        await _load(store, both_copies=request.check)
+        self._listing_error = await _load(store, both_copies=request.check)
         if request.as_of is None:
             state = store.history.latest
-            await run_concurrently(self._adopt, store.unindexed())
+            if self._listing_error is None:
+                await run_concurrently(self._adopt, store.unindexed())
         else:
             state = await store.rewind(await self._state_as_of(round(request.as_of * 10**6) * 1000))
             await self._substitute_thinned(state.time)
@@ -121,6 +124,8 @@ class Retrieval:
         store, path, report, latest = self._store, self._request.path, self._report, self._store.history.latest
         if everywhere or latest is None or report.time == _seconds(latest.label):
             await self._note_unidentified()
+        if everywhere and self._listing_error is not None:  # a new owner would delete the files that were not seen
+            self._note(RestoreOutcome.FAILED, b"/", f"{UNLISTED}: {reason_of(self._listing_error)}")
         for key, reason in store.damage.items():
             self._note(RestoreOutcome.FAILED, key.encode(), f"{reason}; files may be missing or outdated")
         if latest is None and not report.missed:
@@ -305,11 +310,18 @@ async def _states_of(store: Store, top: bytes) -> list[tuple[int, RestorePoint]]
     return points
 
 
-async def _load(store: Store, both_copies: bool = False) -> None:
+async def _load(store: Store, both_copies: bool = False) -> Unlistable | None:
+    """Load the index. Return the error of the listing if a foreign key has prevented it."""
     if not await store.read_owner():
         raise OSError(errno.ENOENT, f"{store.location} holds no copy of a volume")
     await store.unlock()
-    await store.load(both_copies)
+    try:
+        await store.load(both_copies)
+    except Unlistable as error:
+        await store.load_without_listing(both_copies)
+        log.warning("%s: %s: %s", store.location, UNLISTED, reason_of(error))
+        return error
+    return None
 
 
 def _listing(path: bytes) -> Remedy:

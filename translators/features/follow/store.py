@@ -31,7 +31,7 @@ from .catalog import TIME_MAX, Catalog, Row
 from .clocks import TOLERANCE_NS, UNDATED, Reading, State, credited
 from .helpers import paced, reason_of, run_steps
 from .history import UNKNOWN, Gap, History, Record, Stray, Version
-from .target import NO_SPACE, RESERVED, STAGING, Archived, KeyRefused, Metadata, Target, source_of
+from .target import NO_SPACE, RESERVED, STAGING, UNKNOWN_ETAG, Archived, KeyRefused, Metadata, Target, source_of
 
 log = get_logger("follow")
 
@@ -512,12 +512,13 @@ class Store:
 
     # --- reading the index --------------------------------------------------------------------------------------------
 
-    async def load(self, both_copies: bool = False, reparse: bool = False) -> None:
+    async def load(self, both_copies: bool = False, reparse: bool = False, prefix: str = "") -> None:
         """Fill the catalog with the listing and the index. What cannot be parsed is skipped, and noted in `damage`.
 
         The cache saves only the parsing, and the result is the same without it. With `reparse` it is not read.
+        Only the objects below `prefix` are listed.
         """
-        await self._start_from_listing()
+        await self._start_from_listing(prefix)
         numbers = sorted({int(found[1]) for key in self._meta if (found := SEGMENT.fullmatch(key))})
         self._base, self._last, self._snapshot_end, self._snapshot_rows = 1, max(numbers, default=0), 0, 0
         for number in reversed(numbers):
@@ -525,7 +526,7 @@ class Store:
                 self._base, self._snapshot_end = segment.base, segment.snapshot
                 break
         known, self._saved_reading = self._saved_reading, None
-        hashes = [] if reparse else await self._read_cache(both_copies)
+        hashes = [] if reparse else await self._read_cache(both_copies, prefix)
         uncached = [number for number in numbers if number >= self._base + len(hashes)]
         if await self._replay(uncached, hashes, both_copies) > UNCACHED_ROWS_MAX:
             await self._write_cache(hashes)
@@ -536,13 +537,23 @@ class Store:
                 self.history.drop_stray(key)
         await run_steps(self.history.check_out())
 
-    async def _start_from_listing(self) -> None:
+    async def load_without_listing(self, both_copies: bool) -> None:
+        """Like `load`, but list only the reserved directory. Any other object that the index names may then exist.
+
+        That suffices to read files, which are verified, but not to change the target or to find unindexed files.
+        """
+        await self.load(both_copies, prefix=f"{RESERVED}/")
+        async for version in paced(self.history.versions()):
+            if version.row.key and version.row.key == own_key(version.path):
+                self.catalog.set_object(version.row.key, UNKNOWN_ETAG)
+
+    async def _start_from_listing(self, prefix: str) -> None:
         def listed(key: str, etag: str) -> None:
             if not key.startswith(META):
                 self.catalog.set_object(key, etag)
 
         await run_steps(self.catalog.forget_target())
-        await self.target.list("", listed)
+        await self.target.list(prefix, listed)
         self.history, self.has_unsaved_history = History(self.catalog), False
 
     async def _replay(self, numbers: list[int], hashes: list[str], both_copies: bool) -> int:
@@ -627,7 +638,7 @@ class Store:
             header = (self._base, self._snapshot_end, hashes, *results)
             await self.cache.write(self.owner, self.key, chain([header], self.catalog.export_index()))
 
-    async def _read_cache(self, both_copies: bool) -> list[str]:
+    async def _read_cache(self, both_copies: bool, prefix: str) -> list[str]:
         """Apply the cached segments, if the index still begins with them. Return their hashes."""
         if self.cache is None or self.damage:
             return []
@@ -644,7 +655,7 @@ class Store:
         except Unusable as reason:
             log.debug("%s: not using the cached index: %s", self.location, reason)
             if has_imported:
-                await self._start_from_listing()
+                await self._start_from_listing(prefix)
             return []
         self._snapshot_rows, self.history.horizon, self._saved_reading = snapshot_rows, horizon, Reading(*reading)
         return list(hashes)

@@ -22,6 +22,9 @@ RESERVED = ".volgraph"
 STAGING = f"{RESERVED}/tmp/"
 """The prefix of incomplete objects, for a target that cannot hide them."""
 
+UNKNOWN_ETAG = "?"
+"""The etag of an object that may exist, with any contents, as after a write that failed."""
+
 NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
 
 
@@ -37,6 +40,10 @@ class Archived(OSError):
     """The object exists, but its storage class allows no reading until the operator retrieves it."""
 
 
+class Unlistable(OSError):
+    """A listing has ended at a foreign key that the client library cannot represent, such as one with `//`."""
+
+
 class Target(ABC):
     """A store of objects. Each change of one object is atomic. Errors are `OSError`.
 
@@ -49,7 +56,10 @@ class Target(ABC):
 
     @abstractmethod
     async def list(self, prefix: str, visit: Callable[[str, str], object]) -> None:
-        """Call `visit` with the key and etag of every object, at least once. `prefix` is empty, or ends in a slash."""
+        """Call `visit` with the key and etag of every object, at least once. Errors: `Unlistable`.
+
+        `prefix` is empty, or ends in a slash.
+        """
 
     @abstractmethod
     async def get(self, key: str, sink: Sink | None) -> Metadata:
