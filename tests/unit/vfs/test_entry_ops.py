@@ -163,6 +163,27 @@ async def test_rmtree_removes_tree_without_following_symlinks(vol: Volume) -> No
     assert await vol.listdir("/") == []
 
 
+async def test_makedirs_of_existing_directory_sends_only_the_lookups_of_a_stat() -> None:
+    sent = []
+
+    class Recorder(Translator):
+        async def lookup(self, *args: Any) -> Any:
+            sent.append("lookup")
+            return await self.child.lookup(*args)
+
+        async def mkdir(self, *args: Any) -> Any:
+            sent.append("mkdir")
+            return await self.child.mkdir(*args)
+
+    async with volgraph.open(Recorder("recorder", [Memory("m")])) as vol:
+        await vol.makedirs("/a/b/c")
+        sent.clear()
+
+        await vol.makedirs("/a/b/c", exist_ok=True)
+
+    assert sent == ["lookup"] * 3
+
+
 async def test_makedirs_accepts_existing_directory_only_with_exist_ok(vol: Volume) -> None:
     await vol.makedirs("/a/b/c")
     await vol.makedirs("/a/b/c", exist_ok=True)

@@ -67,6 +67,59 @@ async def names(vol):
     return sorted(await raw_listdir(vol, "/"))
 
 
+# --- parents ----------------------------------------------------------------------------------------------------------
+
+
+async def test_put_creates_parents_only_on_request(vol):
+    with pytest.raises(FileNotFoundError):
+        await vol.put("/a/b/f", b"data")
+
+    await vol.put("/a/b/f", b"data", parents=True)
+    await vol.put("a/c/f", stream(b"da", b"ta"), parents=True)
+
+    assert [await vol.read_bytes(path) for path in ("/a/b/f", "/a/c/f")] == [b"data"] * 2
+
+
+@pytest.mark.parametrize(
+    ("path", "condition", "error"),
+    [
+        ("/new/f", "a version", VersionConflictError),
+        ("/new/f/", ..., IsADirectoryError),
+        ("/file/new/f", ..., NotADirectoryError),
+        ("/dangling/f", ..., FileNotFoundError),
+        ("dangling", ..., FileNotFoundError),
+        ("", ..., FileNotFoundError),
+    ],
+)
+async def test_refused_put_creates_no_parents(mirror, path, condition, error):
+    await mirror.put("/file", b"")
+    await mirror.symlink("/missing/target", "/dangling")
+
+    with pytest.raises(error) as caught:
+        await mirror.put(path, unread(), parents=True, if_version=condition)
+
+    assert caught.value.filename == path
+    assert nothing_changed(caught.value)
+    assert await names(mirror) == ["dangling", "file"]
+
+
+async def test_unsupported_condition_creates_no_parents():
+    async with volgraph.open(memory_mirror()) as vol:
+        with pytest.raises(OSError) as caught:
+            await vol.put("/new/f", unread(), parents=True, if_version=None)
+
+        assert (caught.value.errno, await names(vol)) == (errno.EOPNOTSUPP, [])
+
+
+async def test_put_creates_parents_again_after_their_removal(mirror):
+    await mirror.put("/a/b/f", b"old", parents=True)
+    await mirror.rmtree("/a")
+
+    await mirror.put("/a/b/f", b"new", parents=True, if_version=None)
+
+    assert await mirror.read_bytes("/a/b/f") == b"new"
+
+
 # --- sources ----------------------------------------------------------------------------------------------------------
 
 
