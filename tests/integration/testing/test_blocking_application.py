@@ -3,10 +3,11 @@
 import asyncio
 import errno
 import re
+import subprocess
 import sys
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, as_completed
 from contextlib import suppress
 from time import sleep as real_sleep
 
@@ -184,6 +185,30 @@ def test_scenario_shares_the_virtual_time_and_other_threads_keep_the_real_one():
 
     check_application(scenario, replay=NO_FAULTS)
     assert began < seen[0] < time.time()
+
+
+def own_event_loop():
+    asyncio.run(asyncio.wait_for(asyncio.Event().wait(), 0.01))
+
+
+def unfinished_future():
+    next(as_completed([Future()], timeout=0.01))
+
+
+def child_process():
+    with subprocess.Popen([sys.executable, "-I", "-S", "-c", "open(0).read()"], stdin=subprocess.PIPE) as child:
+        child.wait(0.01)
+
+
+@pytest.mark.parametrize("wait", [own_event_loop, unfinished_future, child_process])
+def test_wait_of_the_standard_library_times_out_in_real_time(wait):
+    def work(vol):
+        began = time.monotonic()
+        with pytest.raises((TimeoutError, subprocess.TimeoutExpired)):
+            wait()
+        assert time.monotonic() == began
+
+    check_application(running(work), replay=NO_FAULTS)
 
 
 def test_failure_beside_a_heartbeat_thread_gets_a_hint():

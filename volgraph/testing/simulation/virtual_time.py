@@ -1,5 +1,6 @@
 """Virtual time in the module `time`, for the application code that asks for it. All other code keeps the real one."""
 
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -44,6 +45,17 @@ class _Clock:
 
 
 NAMES = ("sleep", "time", "time_ns", "monotonic", "monotonic_ns", "perf_counter", "perf_counter_ns")
+WAIT_IN_REAL_TIME = (
+    "asyncio",
+    "concurrent",
+    "imaplib",
+    "multiprocessing",
+    "queue",
+    "socketserver",
+    "subprocess",
+    "threading",
+)
+"""The standard modules that time their waits for the kernel or for other threads. They keep the real clock and sleep."""
 
 _clock: ContextVar[_Clock | None] = ContextVar("volgraph.testing.clock", default=None)
 
@@ -66,6 +78,9 @@ class _Replacement:
     def __call__(self, *args: Any) -> Any:
         clock = _clock.get()
         if clock is None or clock.thread != get_ident():
+            return self.real(*args)
+        caller = str(sys._getframe(1).f_globals.get("__name__"))
+        if caller.partition(".")[0] in WAIT_IN_REAL_TIME:
             return self.real(*args)
         return getattr(clock, self.name)(*args)
 
