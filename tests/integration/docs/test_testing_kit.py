@@ -62,11 +62,13 @@ def test_example_cache_passes_the_replication_checks(load, examples):
     testing.check_simulation(tree, examples=examples)
 
 
-def test_pytest_reports_the_stale_cache(tmp_path):
+def test_pytest_reports_the_stale_cache(tmp_path, example_stages):
     (tmp_path / "cached.py").write_text(STALE_CACHE)
     (tmp_path / "test_cached.py").write_text(TESTS)
     command, _, report = block("$ pytest").removeprefix("$ ").partition("\n")
-    output = shell(f"PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 {command} -p volgraph.testing.plugin || true", tmp_path)
+    output = shell(
+        f"PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 {command} -p volgraph.testing.plugin {example_stages} || true", tmp_path
+    )
 
     assert contains_excerpt(report, output), output
 

@@ -1,6 +1,7 @@
 """`check_translator` accepts correct plugins, finds planted bugs with its defaults, and honours declarations."""
 
 import errno
+import re
 from functools import partial
 
 import pytest
@@ -61,13 +62,10 @@ def test_expected_stage_finds_planted_bug(cls, tmp_path):
     assert failure(**plugin, replay=found.replay).replay == found.replay
 
 
+@pytest.mark.nightly
+@pytest.mark.usefixtures("no_shrinking")
 @pytest.mark.parametrize(
-    "cls",
-    [
-        plugin_bugs.CacheIgnoresTruncate,
-        nightly(plugin_bugs.StoreNeverCommits),
-        nightly(plugin_bugs.FilterHidesTheTrash),
-    ],
+    "cls", [plugin_bugs.CacheIgnoresTruncate, plugin_bugs.StoreNeverCommits, plugin_bugs.FilterHidesTheTrash]
 )
 def test_defaults_find_planted_bug(cls, tmp_path):
     stage, name = plugin_bugs.BUGS[cls]
@@ -188,6 +186,41 @@ def test_own_entry_in_the_root_can_be_ignored(case):
 def test_translator_check_rejects_invalid_arguments(given, message):
     with pytest.raises((TypeError, ValueError), match=message):
         check_translator(**{"factory": over(Compressor), **given})
+
+
+def only(*stages):
+    """Return the value of `without` that leaves these stages."""
+    return {stage: "not needed" for stage in STAGES if stage not in stages}
+
+
+@pytest.mark.usefixtures("no_shrinking")
+def test_one_run_reports_every_failing_stage_without_the_log_of_outages(caplog):
+    failing = ["above", "above-trash", "below-trash"]
+
+    found = failure(over(WriteOnce), without=only(*failing), examples=1)
+
+    assert re.findall(r"^stage (\S+) failed", found.report, re.MULTILINE) == failing
+    assert "breaks=[Assumption.WHOLE_FILES]" in found.report
+    assert caplog.records == []
+    assert found.report.startswith(failure(over(WriteOnce), replay=found.replay).report)
+
+
+def test_report_only_names_the_stages_if_many_fail(monkeypatch):
+    def run(self, stage):
+        if stage == "leg":
+            raise RuntimeError("a later stage crashes")
+        if stage != "above":
+            raise CheckFailed(f"the report of {stage}", "case")
+        yield "passed"
+
+    monkeypatch.setattr("volgraph.testing.translator._Checks.run", run)
+
+    found = failure(over(Compressor))
+
+    assert found.replay == "contracts: case"
+    assert {*re.findall(r"[\w-]+", found.report)} & {*STAGES} == {*STAGES} - {"above"}
+    assert found.report.count("the report of contracts") == 1
+    assert len(found.report.splitlines()) < 10
 
 
 def test_command_line_replay_counts_as_one_search(monkeypatch):
