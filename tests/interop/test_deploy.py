@@ -815,13 +815,48 @@ def test_capture_finds_password_and_file_contents_without_tls(network, servers, 
         assert captured_secrets(network, "/root/plain.vol") == (1, True)
 
 
+# The steps of plain `init` name no user, and work in the home directory.
+IN_HOME = """
+ssh() { host=$1; shift; command ssh "root@$host" "cd; $*"; }
+scp() { shift; files=; while [ $# -gt 1 ]; do files="$files $1"; shift; done; tar -c $files | ssh "${1%:}" tar -xp; }
+"""
+
+
+def follow_plain_steps(network, command):
+    """Run a command, and then each step that it prints, on the host that it names."""
+    hosts, place = {host.address: host for host in network.hosts}, None
+    for line in network.administer(command).stdout.splitlines():
+        if not line.startswith("    "):
+            place = re.match(r"Run this on ([\d.]+)", line)
+        elif place:
+            unit = "--unit=plain --working-directory=/root --service-type=notify --property=NotifyAccess=all"
+            hosts[place[1]].run(f"systemd-run {unit} sh -c {shlex.quote(line)}")
+        else:
+            network.administer(IN_HOME + line)
+
+
+@pytest.mark.nightly
+def test_printed_steps_of_plain_init_lead_to_an_encrypted_volume_that_can_be_renewed(pair):
+    *servers, app = pair.hosts
+    pair.ip("address", "add", "192.0.2.100/24", "dev", "switch")  # this machine becomes a client
+    follow_plain_steps(pair, f"volgraph init data.vol {' '.join(f'{each.address}:{BRICK}' for each in servers)}")
+    follow_plain_steps(pair, "volgraph renew --days 9 data.authority")
+    pair.administer(IN_HOME + f"scp -rp data.vol data.tls {app.address}:")
+
+    assert captured_secrets(pair, "/root/data.vol") == (0, False)
+    assert all(stored(server, "captured").exists() for server in servers)
+    assert app.run("volgraph status /root/data.vol").stdout.count("expires on") == 3
+    assert not any(path for host in pair.hosts for path in host.path("root").rglob("ca.key"))
+
+
 @pytest.mark.soak
 def test_existing_volume_keeps_its_xattr_bricks_and_gets_tls(pair):
     *servers, app = pair.hosts
-    pair.administer(f"volgraph init data.vol srv1:{BRICK} srv2:{BRICK}; ssh root@app 'cat >/root/data.vol' <data.vol")
+    pair.administer(f"volgraph init --no-tls data.vol srv1:{BRICK} srv2:{BRICK}")
+    pair.administer("ssh root@app 'cat >/root/data.vol' <data.vol")
     for server in servers:
         pair.administer(f"ssh root@{server.name} 'cat >/root/server.vol' <data.{server.name}.vol")
-        server.run(f"mkdir {BRICK}")
+        server.run(f"mkdir {BRICK}; volgraph init --resume /root/server.vol")
     with unrestricted_server(servers[0], "/root/server.vol"), unrestricted_server(servers[1], "/root/server.vol"):
         app.run(f"volgraph init --resume --wait {HANG_SECONDS} /root/data.vol")
         assert captured_secrets(pair, "/root/data.vol") == (2, True)

@@ -283,7 +283,7 @@ class Network:
         tools = self.directory / ".tools"
         clean = ["env", "-i", *(f"{name}={value}" for name, value in ENVIRONMENT.items())]
         cases = "".join(
-            f'root@{host.name}) shift; exec {shlex.join([*clean, *host.enter()])} sh -c "$*" ;;\n'
+            f'root@{host.name}|root@{host.address}) shift; exec {shlex.join([*clean, *host.enter()])} sh -c "$*" ;;\n'
             for host in self.hosts
             if host.running
         )

@@ -2,7 +2,8 @@
 
 import os
 import socket
-from contextlib import ExitStack, contextmanager
+import ssl
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import volgraph
@@ -61,3 +62,21 @@ def serving(*names):
             os.makedirs(name, exist_ok=True)
             stack.enter_context(volgraph.open_sync(f"m.{name}.vol"))
         yield
+
+
+def handshake(server, client, host):
+    """Connect two certificates in memory, with strict verification on both sides. Return whether both finish."""
+    ends, pipes = [], [ssl.MemoryBIO(), ssl.MemoryBIO()]
+    for path, name in ((Path(client), host), (Path(server), None)):
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT if name else ssl.PROTOCOL_TLS_SERVER)
+        context.verify_mode, context.verify_flags = ssl.CERT_REQUIRED, ssl.VERIFY_X509_STRICT
+        context.load_cert_chain(path, path.with_suffix(".key"))
+        context.load_verify_locations(path.with_name("ca.pem"))
+        ends.append(context.wrap_bio(*pipes, server_side=not name, server_hostname=name))
+        pipes.reverse()
+    with suppress(ssl.SSLCertVerificationError):
+        for end in ends * 3:
+            with suppress(ssl.SSLWantReadError):
+                end.do_handshake()
+        return all(end.getpeercert() for end in ends)
+    return False

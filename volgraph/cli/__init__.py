@@ -6,6 +6,7 @@ The other modules support the commands:
     parser       argument parsers with one-line errors
     common       the event loop, shared arguments, opening specs, output and hints
     heal_output  text, JSON and progress output of `heal`
+    init_files   the files that `init` writes, and the steps that start their servers
     init_format  formatting the bricks of a spec
     init_local   the checks of `init` on local directories
     init_specs   the specs that `init` writes
@@ -31,7 +32,7 @@ GROUPS = {
         "rehearse": Command("rehearse", "simulate failures, and show what a spec survives"),
         "convert": Command("convert", "convert stored mirrors to the strict protocol, or back"),
         "keygen": Command("keygen", "create a key file for encryption"),
-        "renew": Command("deploy.renew", "renew a deployment's certificates, or change its servers"),
+        "renew": Command("deploy.renew", "renew the certificates that init wrote, or change a volume's servers"),
     },
     "run a volume": {
         "mount": Command("mount", "mount a volume with FUSE"),

@@ -185,7 +185,7 @@ NO_EXPIRY = {"keep": "36500d"}
 """For an existing trash or off-site copy. The default could remove versions that the lost spec kept."""
 MIRROR_COMMENT = "Every file is on every replica. Change files through the volume, never in the directories above."
 NAMESPACE_COMMENT = "The directory tree of the pool. If it is lost, `volgraph adopt` rebuilds it."
-PRIVATE = "It contains a password, so keep it private. The connection is not encrypted unless you add TLS."
+PRIVATE = "It contains a password, so keep it private."
 
 
 @frozen
@@ -216,7 +216,8 @@ class SpecFile:
     """For a server's spec, the member on whose machine it runs."""
     has_mirror: bool = False
     has_password: bool = False
-    has_tls: bool = False
+    tls_directory: str | None = None
+    """Where its keys and certificates are, relative to the spec. None if it has no TLS."""
     nodes: list[Node] = field(factory=list)
 
     def add(self, comment: str, name: str, type: str, options: Mapping[str, str], *children: str) -> str:
@@ -229,9 +230,18 @@ class SpecFile:
 
     def text(self) -> str:
         """Format the spec as a volfile, or as YAML if its path says so."""
-        header = f"# {self.about}\n" + f"# {PRIVATE}\n" * (self.has_password and not self.has_tls)
+        header = f"# {self.about}\n"
+        if self.tls_directory:
+            header += f"# {PRIVATE} Wherever you copy it, put {self.tls_directory} beside it.\n"
+        elif self.has_password and self.tls_directory is None:
+            header += f"# {PRIVATE} The connection is not encrypted unless you add TLS.\n"
         volumes = "".join(node.text() for node in self.nodes)
         return header + (parse(volumes).to_yaml() if self.path.lower().endswith(YAML_SUFFIXES) else volumes)
+
+
+def served_by(file: SpecFile) -> Member:
+    assert file.served is not None
+    return file.served
 
 
 class Specs:
@@ -245,13 +255,16 @@ class Specs:
         self.main = SpecFile(path, "Written by `volgraph init`. Do not rename the volumes: the bricks record names.")
         self.servers: list[SpecFile] = []
         """In the order in which to start them."""
+        self.uses_network = False
+        """Whether a client connects to an address that is not loopback."""
         self._directory = os.path.realpath(os.path.dirname(path))
-        self._stem = re.sub(r"[^\w.-]+", "-", os.path.splitext(os.path.basename(path))[0]).strip("-.") or "volume"
+        self.stem = re.sub(r"[^\w.-]+", "-", os.path.splitext(os.path.basename(path))[0]).strip("-.") or "volume"
+        """The start of the name of each file that belongs to the spec."""
 
     @property
     def namespace(self) -> Member:
         """The namespace of a pool. It is not on one of the disks, so that listing a directory wakes none of them."""
-        return Member(os.path.join(self._directory, self._stem + NAMESPACE_SUFFIX), name="namespace")
+        return Member(os.path.join(self._directory, self.stem + NAMESPACE_SUFFIX), name="namespace")
 
     def mirror(self, members: Sequence[Member]) -> str:
         """Add a mirror of all members. If some have a relay, it is a strict tree."""
@@ -352,7 +365,7 @@ class Specs:
         return file.add(comment, member.name, "storage/posix", {"directory": directory, **NO_FORMAT, **options})
 
     def server_file(self, member: Member) -> SpecFile:
-        path = os.path.join(os.path.dirname(self.main.path), f"{self._stem}.{member.name}.vol")
+        path = os.path.join(os.path.dirname(self.main.path), f"{self.stem}.{member.name}.vol")
         return SpecFile(path, f"Written by `volgraph init`. Run it on {member.host} with `volgraph serve`.", member)
 
     def _export(self, server: SpecFile, at: Member, names: Sequence[str], client: SpecFile) -> None:
@@ -368,6 +381,7 @@ class Specs:
 
     def client(self, file: SpecFile, at: Member, name: str, password: str) -> str:
         file.has_password = True
+        self.uses_network |= not at.is_loopback
         address = {"remote-host": f"{at.host}:{at.port}", "remote-subvolume": name}
         return file.add("", name, "protocol/client", address | {"username": USER, "password": password})
 

@@ -7,9 +7,8 @@ import os
 import shlex
 import shutil
 import socket
-import ssl
 import subprocess
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -19,10 +18,10 @@ from cryptography import x509
 import volgraph
 from tests.support.commands import VOLGRAPH, command, shell_environment
 from tests.support.docs import code_blocks
-from tests.support.init import fill, refused, remote, snapshot, strict_mirrors, succeeds
+from tests.support.init import fill, handshake, refused, remote, snapshot, strict_mirrors, succeeds
 from tests.support.paths import ROOT
 from volgraph.admin.health import Health
-from volgraph.cli.deploy import layout, units
+from volgraph.cli.deploy import credentials, units
 
 THREE = ("a:/srv/x", "b:/srv/x", "c:/srv/x")
 STRICT_TREE = ("d:/x", "e:/x", "--tree")
@@ -121,6 +120,7 @@ def test_two_bricks_of_a_host_get_their_own_ports_and_units():
         ("my data.vol", *THREE),
         ("ca.pem", *THREE),
         *(("data.vol", *THREE, word) for word in ("--pool", "--merge", "--resume", "--offsite=here", "--mount=mnt")),
+        ("data.vol", *THREE, "--no-tls"),
         *(("data.vol", *THREE, word) for word in ("--mount=/srv", "--mount=/srv/x/y", "localhost:/x", "d:/a\tb")),
     ],
 )
@@ -142,12 +142,12 @@ def test_dry_run_writes_nothing():
 
 
 def test_missing_cryptography_names_the_extra(monkeypatch):
-    monkeypatch.setattr(layout, "find_spec", lambda name: None)
+    monkeypatch.setattr(credentials, "find_spec", lambda name: None)
     assert "pip install cryptography" in refused("--deploy", "D", "data.vol", *THREE, status=2)
 
 
 @pytest.mark.parametrize(
-    "shape", [(), ("--recommended",), ("--pool",), ("d:/x", "--tree"), BLAME_TREE, STRICT_TREE, POOL]
+    "shape", [(), ("--no-tls",), ("--recommended",), ("--pool",), ("d:/x", "--tree"), BLAME_TREE, STRICT_TREE, POOL]
 )
 def test_existing_volume_keeps_its_names_and_options(shape):
     succeeds("init", "data.vol", *THREE, *shape)
@@ -158,7 +158,9 @@ def test_existing_volume_keeps_its_names_and_options(shape):
         for name, volume in volgraph.load(old).volumes.items():
             changed = dict(options(name, new).items() ^ volume.option_map.items())
             assert all("ssl-" in key or key in ("quorum-wait", "auto-format") or name == "namespace" for key in changed)
-            assert ("transport.socket.ssl-enabled" in changed) == volume.type.text.startswith("protocol/")
+            has_tls = options(name, new).get("transport.socket.ssl-enabled") == "on"
+            assert has_tls == volume.type.text.startswith("protocol/")
+    assert "does not exist" not in command("check", *map(str, Path("D").rglob("*.vol"))).stderr
     (second := sorted(Path().glob("data.*.vol"))[1]).unlink()
     assert second.name in refused("--deploy", "E", "data.vol")
 
@@ -186,24 +188,6 @@ def test_example_unit_has_the_same_confinement():
 
 
 # --- certificates -----------------------------------------------------------------------------------------------------
-
-
-def handshake(server, client, host):
-    """Connect two certificates in memory, with strict verification on both sides. Return whether both finish."""
-    ends, pipes = [], [ssl.MemoryBIO(), ssl.MemoryBIO()]
-    for path, name in ((Path(client), host), (Path(server), None)):
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT if name else ssl.PROTOCOL_TLS_SERVER)
-        context.verify_mode, context.verify_flags = ssl.CERT_REQUIRED, ssl.VERIFY_X509_STRICT
-        context.load_cert_chain(path, path.with_suffix(".key"))
-        context.load_verify_locations(path.with_name("ca.pem"))
-        ends.append(context.wrap_bio(*pipes, server_side=not name, server_hostname=name))
-        pipes.reverse()
-    with suppress(ssl.SSLCertVerificationError):
-        for end in ends * 3:
-            with suppress(ssl.SSLWantReadError):
-                end.do_handshake()
-        return all(end.getpeercert() for end in ends)
-    return False
 
 
 @pytest.mark.parametrize("host", ["nas.example", "192.0.2.1", "[2001:db8::1]", "long." * 20 + "example"])

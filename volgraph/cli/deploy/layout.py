@@ -8,14 +8,11 @@ import shutil
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from datetime import UTC, datetime, timedelta
 from importlib import resources
-from importlib.util import find_spec
 from pathlib import Path
 
 from attrs import define, field
 
-from volgraph.graph.extras import install_hint
 from volgraph.graph.host import IS_WINDOWS
 from volgraph.graph.runtime.local_files import privacy_warning, sync_directory, sync_file
 from volgraph.graph.status import Remedy, refusal
@@ -23,22 +20,27 @@ from volgraph.graph.status.text import sh_quoted
 from volgraph.graph.status.units import UNITS_FILE
 from volgraph.text import quoted
 
-from ..common import UsageError, report
-from ..init_specs import NO_FORMAT, SpecFile, operand
+from ..common import report
+from ..init_specs import NO_FORMAT, SpecFile, operand, served_by
 from . import units
-from .plan import AUTHORITY, CLIENT, Plan, bricks_in, host_name, host_of, served_by, server_stem
-lazy from .authority import Authority, new_key
+from .credentials import (
+    AUTHORITY,
+    CERTIFICATE_DAYS,
+    CLIENT,
+    authority_files,
+    client_files,
+    expiry,
+    host_name,
+    host_of,
+    server_files,
+)
+from .plan import Plan, bricks_in
+lazy from .authority import Authority
 
 AUTHORITY_DIRECTORY, SERVERS, REMOVED, SCRIPT = "authority", "servers", "removed", "install.sh"
 CREDENTIALS = (f"{AUTHORITY}.pem", f"{CLIENT}.key", f"{CLIENT}.pem")
-CERTIFICATE_DAYS = 730
 FORMAT_FILE, FORMAT = "format", b"1\n"
-"""The version of this layout."""
-
-
-def require_cryptography() -> None:
-    if find_spec("cryptography") is None:
-        raise UsageError("certificates need the package cryptography", install_hint("cryptography"))
+"""The version of this layout, and of the authority's directory that plain `init` writes."""
 
 
 @contextmanager
@@ -47,6 +49,13 @@ def parsing(path: Path) -> Iterator[None]:
         yield
     except ValueError as error:
         raise refusal(errno.EINVAL, f"{path} is not usable: {error}", Remedy("restore it from a backup")) from None
+
+
+def renewed_certificate(path: Path, host: str | None, authority: Authority, days: int) -> bytes:
+    """Return the successor of the certificate at `path`, which is that of the server `host`, or of a client if None."""
+    key = path.with_suffix(".key").read_bytes()
+    with parsing(path):
+        return authority.renewed(path.read_bytes(), key, host, days)
 
 
 @define
@@ -116,11 +125,9 @@ class Bundle:
 
     def add_servers(self, files: Sequence[SpecFile], authority: Authority, days: int) -> None:
         """Add the servers of one host, and its certificate."""
-        host, key = served_by(files[0]).host, new_key()
+        host = served_by(files[0]).host
         self.host = host.strip("[]")
-        self.files[f"{AUTHORITY}.pem"] = authority.certificate
-        self.files[f"{server_stem(host)}.key"] = key
-        self.files[f"{server_stem(host)}.pem"] = authority.for_server(host, key, days)
+        self.files |= server_files(authority, host, days)
         for file in files:
             for brick in file.of_type("storage/posix"):
                 brick.options.update(NO_FORMAT)  # the spec of an existing volume may lack it
@@ -182,13 +189,9 @@ def _hosts(plan: Plan) -> list[str]:
 
 def _directories(plan: Plan) -> Iterator[tuple[str, dict[str, bytes]]]:
     """Yield each directory with its files. Files of the same name are equal, so a server can also be a client."""
-    authority, key = Authority.create(), new_key()
-    yield AUTHORITY_DIRECTORY, {f"{AUTHORITY}.pem": authority.certificate, f"{AUTHORITY}.key": authority.key}
-    credentials = {
-        f"{AUTHORITY}.pem": authority.certificate,
-        f"{CLIENT}.key": key,
-        f"{CLIENT}.pem": authority.for_client(CLIENT, key, CERTIFICATE_DAYS),
-    }
+    authority = Authority.create()
+    yield AUTHORITY_DIRECTORY, authority_files(authority)
+    credentials = client_files(authority, CERTIFICATE_DAYS)
     volume, main, keepers = plan.volume, plan.specs.main, plan.keepers
     spec, is_tree = os.path.basename(main.path), any(file.has_mirror for file in plan.specs.servers)
     client = Bundle(volume, spec, plan.is_new, dict(credentials), plan.mount, is_tree)
@@ -267,10 +270,6 @@ def write_deployment(plan: Plan, directory: str) -> None:
     ports = sorted({served_by(file).port for file in plan.specs.servers})
     print(f"\nAll hosts must reach the servers on TCP port {', '.join(map(str, ports))}.")
     print(f"Keep {quoted(directory)} private, and on none of them: it has the authority's key.")
-
-
-def expiry(days: int) -> str:
-    return f"{datetime.now(UTC) + timedelta(days=days):%Y-%m-%d}"
 
 
 def install_commands(root: Path, servers: Iterable[str], client: bool = True) -> Iterator[str]:

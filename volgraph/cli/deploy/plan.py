@@ -19,10 +19,9 @@ from volgraph.volspec import load
 from volgraph.volspec.reading import YAML_SUFFIXES
 
 from ..common import UsageError
-from ..init_specs import BLAME, REMOTE, STRICT, Member, Node, SpecFile, Specs, parse_member, with_ports
+from ..init_specs import BLAME, REMOTE, STRICT, Member, Node, SpecFile, Specs, parse_member, served_by, with_ports
+from .credentials import add_tls
 
-AUTHORITY, CLIENT = "ca", "client"
-"""The stems of their .pem and .key files. `CLIENT` is also the name in its certificate."""
 NAME = re.compile(r"\w[\w.-]{0,63}", re.ASCII)
 """What may become part of the name of a unit or a file, which therefore needs no quoting."""
 SPEC_SUFFIXES = (".vol", *YAML_SUFFIXES)
@@ -73,27 +72,9 @@ def volume_name(spec: str) -> str:
     return os.path.splitext(name)[0]
 
 
-def served_by(file: SpecFile) -> Member:
-    assert file.served is not None
-    return file.served
-
-
 def bricks_in(file: SpecFile) -> dict[str, str]:
     """Return the directory of each brick, by name."""
     return {node.name: node.options["directory"] for node in file.of_type("storage/posix")}
-
-
-def host_name(host: str) -> str:
-    """Spell a host for use in a file name. scp and tar would misread the colons of an IPv6 address."""
-    return host.strip("[]").replace(":", "+")
-
-
-def host_of(name: str) -> str:
-    return name.replace("+", ":")
-
-
-def server_stem(host: str) -> str:
-    return f"server-{host_name(host)}"
 
 
 def make_plan(specs: Specs, mount: str | None, is_new: bool) -> Plan:
@@ -104,22 +85,17 @@ def make_plan(specs: Specs, mount: str | None, is_new: bool) -> Plan:
     plan = Plan(specs, posixpath.normpath(mount), is_new)
     _resolve_paths(specs.main)
     for file in (specs.main, *specs.servers):
-        add_tls(file)
+        mark_deployed(file)
     _check(plan)
     plan.choices += dict.fromkeys(text for mirror in _top_mirrors(specs.main) for text in _choose_rules(plan, mirror))
     plan.warnings += _warnings(plan)
     return plan
 
 
-def add_tls(file: SpecFile) -> None:
-    """Require TLS on every connection. The files are beside the spec, wherever that is."""
+def mark_deployed(file: SpecFile) -> None:
+    """Give a spec the header of a deployment, and TLS with the files beside it."""
     file.about = "Written by `volgraph init --deploy`. Keep it private. Do not rename volumes: bricks record names."
-    file.has_tls = True
-    for node in file.of_type("protocol/client", "protocol/server"):
-        stem = server_stem(served_by(file).host) if node.children else CLIENT
-        tls = {"enabled": "on", "own-cert": f"{stem}.pem", "private-key": f"{stem}.key", "ca-list": f"{AUTHORITY}.pem"}
-        node.options.update({f"transport.socket.ssl-{key}": value for key, value in tls.items()})
-        node.options.update({key: CLIENT for key in node.options if key.endswith(".ssl-allow")})
+    add_tls(file)
 
 
 def _path_options(file: SpecFile) -> list[tuple[dict[str, str], str]]:

@@ -1,4 +1,4 @@
-"""renew: issue new certificates for a deployment, or change its servers."""
+"""renew: issue new certificates for a volume that `init` wrote, or change its servers."""
 
 import argparse
 import errno
@@ -11,19 +11,28 @@ from volgraph.text import quoted
 from volgraph.volspec import SpecError
 
 from ..common import UsageError, add_command, report
+from ..init_files import AUTHORITY_SUFFIX
+from . import plain
+from .credentials import (
+    AUTHORITY,
+    CERTIFICATE_DAYS,
+    CLIENT,
+    expiry,
+    host_name,
+    host_of,
+    require_cryptography,
+    server_stem,
+)
 from .layout import (
     AUTHORITY_DIRECTORY,
-    CERTIFICATE_DAYS,
     FORMAT,
     FORMAT_FILE,
     SERVERS,
-    expiry,
     install_commands,
     parsing,
+    renewed_certificate,
     replace_file,
-    require_cryptography,
 )
-from .plan import AUTHORITY, CLIENT, host_name, host_of, server_stem
 from .resize import Deployment, already_a_server, create_server_directory, grow, new_server, served_member, shrink
 lazy from .authority import Authority
 
@@ -36,11 +45,13 @@ def register(commands: Any) -> None:
     parser = add_command(
         commands,
         "renew",
-        "Then run each install script again, which loads them without a restart. The old certificates stay valid until"
-        " they expire, so the order does not matter. With --grow or --shrink, change the servers instead, and print"
-        " the steps that apply this to the hosts. If that is interrupted, repeat it.",
+        "Then follow the printed steps, which load them without a restart. The old certificates stay valid until they"
+        " expire, so the order does not matter. With --grow or --shrink, change the servers of a deployment instead,"
+        " and print the steps that apply this to the hosts. If that is interrupted, repeat it.",
     )
-    parser.add_argument("directory", metavar="DIR", help="a directory that `init --deploy` has written")
+    parser.add_argument(
+        "directory", metavar="DIR", help="the directory of `init --deploy`, or the NAME.authority of plain `init`"
+    )
     parser.add_argument(
         "--days",
         type=int,
@@ -62,7 +73,7 @@ def register(commands: Any) -> None:
     change.add_argument(
         "--add",
         metavar="MEMBER",
-        help="only write the directory of a new server, HOST[:PORT]:/DIR, such as one that replaces another",
+        help="only write the files of a new server, HOST[:PORT]:/DIR, such as one that replaces another",
     )
     parser.set_defaults(run=renew)
 
@@ -72,22 +83,26 @@ def renew(args: argparse.Namespace) -> int:
         raise UsageError(f"--days must be from 1 to {DAYS_MAX}")
     require_cryptography()
     root = Path(args.directory)
-    authority = _authority_of(root)
+    is_plain = root.suffix == AUTHORITY_SUFFIX and not (root / AUTHORITY_DIRECTORY).exists()
+    authority = _authority_of(root, root if is_plain else root / AUTHORITY_DIRECTORY)
+    if is_plain and (args.grow or args.shrink):
+        raise UsageError("--grow and --shrink need a deployment", "use --add, and edit the clients' spec yourself")
     if args.grow:
         grow(root, args.grow, authority, args.days)
     elif args.shrink:
         shrink(root, args.shrink)
     elif args.add is not None:
-        _add_server(root, authority, args.days, args.add)
+        (plain.add_server if is_plain else _add_server)(root, authority, args.days, args.add)
     else:
-        _renew_all(root, authority, args.days)
+        (plain.renew_all if is_plain else _renew_all)(root, authority, args.days)
     return 0
 
 
-def _authority_of(root: Path) -> Authority:
-    key = root / AUTHORITY_DIRECTORY / f"{AUTHORITY}.key"
+def _authority_of(root: Path, directory: Path) -> Authority:
+    key = directory / f"{AUTHORITY}.key"
     if not key.exists():
-        raise refusal(errno.ENOENT, f"{key} is missing", Remedy("name the directory that `init --deploy` has written"))
+        remedy = Remedy(f"name the directory of `init --deploy`, or the NAME{AUTHORITY_SUFFIX} beside the spec")
+        raise refusal(errno.ENOENT, f"{key} is missing", remedy)
     if (root / FORMAT_FILE).read_bytes().strip() != FORMAT.strip():
         raise refusal(errno.EINVAL, f"{root} has an unknown format", Remedy("use the release that has written it"))
     with parsing(key.parent):
@@ -97,12 +112,9 @@ def _authority_of(root: Path) -> Authority:
 def _renew_all(root: Path, authority: Authority, days: int) -> None:
     """Replace every certificate, or none if one is unusable."""
     servers = sorted(each for each in (root / SERVERS).iterdir() if each.is_dir())
-    client, renewed = root / CLIENT / f"{CLIENT}.pem", dict[Path, bytes]()
+    client = root / CLIENT / f"{CLIENT}.pem"
     hosts = {each / f"{server_stem(each.name)}.pem": host_of(each.name) for each in servers}
-    for path in (client, *hosts):
-        key = path.with_suffix(".key").read_bytes()
-        with parsing(path):
-            renewed[path] = authority.renewed(path.read_bytes(), key, hosts.get(path), days)
+    renewed = {path: renewed_certificate(path, hosts.get(path), authority, days) for path in (client, *hosts)}
     renewed |= dict.fromkeys(root.glob(f"{SERVERS}/*/{client.name}"), renewed[client])
     for path, certificate in renewed.items():
         replace_file(path, certificate)

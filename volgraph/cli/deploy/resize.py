@@ -26,8 +26,9 @@ from volgraph.volspec import Spec, load, parse
 from ..common import UsageError, report
 from ..init_specs import Member, Specs, parse_member, with_names, with_ports
 from . import units
+from .credentials import CLIENT, host_name
 from .layout import REMOVED, SERVERS, Bundle, create_directory, install_commands
-from .plan import CLIENT, SPEC_SUFFIXES, add_tls, check_path, host_name, volume_name
+from .plan import SPEC_SUFFIXES, check_path, mark_deployed, volume_name
 from .replicas import is_remote, mirror_of, replicas_of, with_replicas
 lazy from .authority import Authority
 
@@ -60,7 +61,7 @@ def new_server(
         member = attrs.evolve(member, name=f"{member.name}-new")
     specs.attach(specs.main, member)
     for file in (specs.main, *specs.servers):
-        add_tls(file)
+        mark_deployed(file)
     bundle = Bundle(volume_name(spec.name), spec.name, is_new=True)
     bundle.add_servers(specs.servers, authority, days)
     return bundle, specs
