@@ -38,7 +38,7 @@ from volgraph.graph import (
     fail,
     host,
 )
-from volgraph.graph.admin import Handover, LocalDisk, find_all, mirrors_in
+from volgraph.graph.admin import Handover, Listening, LocalDisk, find_all, mirrors_in
 from volgraph.graph.graph import Origin, Warn, written_children
 from volgraph.graph.link import used_nodes
 from volgraph.graph.linking.secret_files import (
@@ -64,7 +64,15 @@ from volgraph.volspec import Spec, SpecError
 from ._unlinked import UnlinkedCopies
 from .sharing.acquire import refuse_overlaps
 from .sharing.control_socket import prepare_sharing
-from .spec_checks import dropped_parts, expiry_warnings, inherited_stale, kept_names, spec_warnings, volume_change
+from .spec_checks import (
+    check_servers,
+    dropped_parts,
+    expiry_warnings,
+    inherited_stale,
+    kept_names,
+    spec_warnings,
+    volume_change,
+)
 from .text import spec_words
 from .vfs.bricks import in_process_leaves
 
@@ -280,9 +288,7 @@ class ReloadableGraph(Graph):
 
     async def _reconfigure(self, spec: Spec, top: str | None, anyway: bool, warn: Warn) -> bool:
         if not self._is_offline and self.origin.has(spec):
-            await reread_secrets(self.top)
-            for warning in expiry_warnings(expiring_secrets(self.top), self):
-                warn(warning)
+            await self._reread_files(warn)
             return False
         if spec != self.origin.spec:
             self._refuse_unsupported()
@@ -292,12 +298,13 @@ class ReloadableGraph(Graph):
         refuse_overlaps(new)
         self._refuse_other_server(new.top)
         _refuse_mode_change(old if self._is_offline else self, new)
+        server_warnings = await check_servers(new) if self.options.listen else []
         donor = new.top
         keeps_nodes = self._can_keep_nodes(spec, new)
         if not keeps_nodes:
             self._refuse_unsupported()
         renewal = await self._read_secrets(new, keeps_nodes, warn)
-        for warning in await spec_warnings(new):
+        for warning in (*await spec_warnings(new), *server_warnings):
             warn(warning)
         if not anyway and (change := volume_change(old.top, new.top)):
             raise refusal(errno.EINVAL, f"the new spec describes another volume: it {change}", CHECK_SPEC, ANYWAY)
@@ -316,6 +323,14 @@ class ReloadableGraph(Graph):
         if paths := paths_of(all_secrets(self.top)):
             log.info("%s: reread %s", self.top.name, ", ".join(paths))
         return True
+
+    async def _reread_files(self, warn: Warn) -> None:
+        """Reload a spec that is unchanged. The files that it names may have changed."""
+        servers = find_all(self.nodes, Listening).values() if self.options.listen else ()
+        warnings = [warning for server in servers for warning in await server.check_published()]
+        await reread_secrets(self.top)
+        for warning in (*warnings, *expiry_warnings(expiring_secrets(self.top), self)):
+            warn(warning)
 
     @asynccontextmanager
     async def _switching(self) -> AsyncIterator[None]:

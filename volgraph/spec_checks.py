@@ -44,7 +44,7 @@ async def spec_warnings(graph: Graph, name: str = "") -> list[str]:
         )
     convert = ("volgraph", "convert", SPEC)  # a node that is being linked does not know the spec's name
     linked = [each.replace(UNNAMED.line(convert), spec_words(graph, name).line(convert)) for each in graph.warnings]
-    return [*linked, *_name_clashes(graph), *secrets, *same_exports(graph), *await _unknown_hosts(graph)]
+    return [*linked, *_name_clashes(graph), *secrets, *same_exports(graph)]
 
 
 def _mismatched_files(graph: Graph) -> list[str]:
@@ -79,9 +79,13 @@ def _exposed_secrets(top: Translator) -> Iterator[str]:
                     yield f"volume {name}: the mode of its secret cannot be checked ({error.strerror})"
 
 
-async def _unknown_hosts(graph: Graph) -> list[str]:
-    servers = find_all(graph.nodes, Listening).items()
-    return [f"volume {node.name}: {warning}" for node, server in servers for warning in await server.resolve_hosts()]
+async def check_servers(graph: Graph) -> list[str]:
+    """Raise the errors with which the servers would refuse to start, apart from those of `link`. Return warnings."""
+    found = []
+    for node, server in find_all(graph.nodes, Listening).items():
+        warnings = (*await server.resolve_hosts(), *await server.check_published())
+        found += [f"volume {node.name}: {warning}" for warning in warnings]
+    return found
 
 
 def _name_clashes(graph: Graph) -> Iterator[str]:

@@ -6,7 +6,8 @@ The address rules and the login rules each accept a client, reject it or abstain
 accepts it and neither rejects it, so a volume without rules is closed to all clients. In strict mode the login rules
 must accept the client.
 
-A rule that cannot take effect never stops a server from starting. It is reported with the prefix `SECURITY`.
+A restriction that cannot be applied is an error, because the server would be more open than its spec says. A permission
+that cannot take effect only keeps clients out, and gets a warning.
 """
 
 import errno
@@ -16,6 +17,7 @@ import os
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
+from typing import NamedTuple, NoReturn
 lazy import ssl
 
 import attrs
@@ -25,16 +27,17 @@ from volgraph.graph import fail
 from volgraph.graph.host import IS_WINDOWS
 from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.options import unless
+from volgraph.graph.status import Remedy, refusal
 
 log = get_logger()
 
 type Patterns = str | Sequence[str]
+type Conflict = tuple[str, str, str]
+"""An item of `Translator.problems`: the key of an option, a message and a hint."""
 
 PRIVILEGED_PORTS = 1024
 UNIX_PEER = "unix"
 """The address of every client on a unix socket."""
-SECURITY = "SECURITY"
-"""Prefix of the warnings about a server that is more open than its spec suggests."""
 
 _HOST_NAME = r"(?:[\w-]+\.)*(?!0[xX]|[0-9-]+\.?$)[\w-]+\.?"  # a numeric last label is a mistyped address
 _WILDCARD = r"[*?]|\[[^]]+\]"
@@ -81,16 +84,18 @@ def _is_host_name(pattern: str) -> bool:
     return pattern != UNIX_PEER and re.fullmatch(_HOST_NAME, pattern) is not None
 
 
-def _flaw(pattern: str) -> str | None:
-    """Return why an address pattern can never match, or None if it can."""
+def _correction(pattern: str) -> str | None:
+    """Return what to write for an address pattern that can never match, or None if it can match."""
     if _network(pattern) or _is_host_name(pattern) or fnmatchcase(UNIX_PEER, pattern):
         return None
     if len(pattern.split()) > 1:
         return "separate addresses with commas"
     if "/" in pattern:
-        return "it is not a valid network, such as 10.0.0.0/8"
+        return "write a valid network, such as 10.0.0.0/8"
     if not re.search(_WILDCARD, pattern):
-        return "it is not an address or a host name"
+        return "write an address or a host name, without a port"
+    if re.search(r"(?:^|:)0[0-9a-f]", pattern) and ":" in pattern:
+        return "omit leading zeros, or write a network, such as 2001:db8::/32"
     shape = re.sub(_WILDCARD, "?", pattern)
     parts = shape.split(".")
     octets = all(re.fullmatch(r"[0-9?]*\?[0-9?]*|0|[1-9][0-9]?|1[0-9]{2}|2[0-4][0-9]|25[0-5]", each) for each in parts)
@@ -99,9 +104,25 @@ def _flaw(pattern: str) -> str | None:
     return None if ipv4 or ipv6 else "wildcards match only numeric addresses, such as 192.168.1.* or fe80:*"
 
 
-def no_effect(rule: str, reason: str) -> str:
-    """Format the warning for a rule that cannot take effect."""
-    return f"{SECURITY}: {rule} has no effect: {reason}"
+class Entry(NamedTuple):
+    """One item in the list of an address rule."""
+
+    key: str
+    text: str
+
+    def __str__(self) -> str:
+        return f"{self.text[:60]!r} in {self.key}"
+
+    @property
+    def pattern(self) -> str:
+        return self.text.removeprefix("!")
+
+    @property
+    def restricts(self) -> bool:
+        """Whether any part of it is meant to keep clients out. A malformed entry may have several parts."""
+        if self.key.endswith(".allow"):
+            return "!" in self.text
+        return not all(part.startswith("!") for part in self.text.split())
 
 
 @frozen
@@ -111,23 +132,21 @@ class Rules:
     allow: Mapping[str, Patterns]
     reject: Mapping[str, Patterns]
     logins: Mapping[str, Patterns]
-    passwords: Mapping[str, str]
+    passwords: Mapping[str, str] = attrs.field(repr=False)
     insecure_ports: bool = True
     strict: bool = False
     certified: Mapping[str, Patterns] = {}
     """The certificate names of the clients that may attach, by volume. Applies only with `tls`."""
     tls: bool = True
 
-    def _address_patterns(self) -> Iterator[tuple[str, str]]:
-        """Yield the option key and the pattern, without its `!`, for every entry of the address rules."""
+    def _entries(self) -> Iterator[Entry]:
         for kind, rules in (("allow", self.allow), ("reject", self.reject)):
             for volume, patterns in rules.items():
-                for pattern in listed(patterns):
-                    yield f"auth.addr.{volume}.{kind}", pattern.removeprefix("!")
+                yield from (Entry(f"auth.addr.{volume}.{kind}", each) for each in listed(patterns))
 
-    def host_names(self) -> list[tuple[str, str]]:
-        """Return the option key and the name for every host name in the address rules."""
-        return [(key, pattern) for key, pattern in self._address_patterns() if _is_host_name(pattern)]
+    def host_names(self) -> list[Entry]:
+        """Return the entries of the address rules that are host names."""
+        return [entry for entry in self._entries() if _is_host_name(entry.pattern)]
 
     def resolved(self, addresses: Mapping[str, Sequence[str]]) -> Rules:
         """Return these rules with each host name replaced by its `addresses`."""
@@ -161,7 +180,7 @@ class Rules:
             return "the client's port is not privileged"
         if username is not None and username in listed(self.logins.get(volume, ())):
             known = self.passwords.get(username)
-            if known is None or not hmac.compare_digest(known.encode(), (password or "").encode()):
+            if known is None or not hmac.compare_digest(_encoded(known), _encoded(password or "")):
                 return "wrong password"
             return None
         if accepted and self.strict:
@@ -181,41 +200,61 @@ class Rules:
             for volume in volumes
         )
 
-    def ineffective_allows(self) -> Iterator[str]:
-        """Yield a warning for each allowed address that can match no client."""
-        return self._flawed_patterns("allow")
+    def unenforceable(self, volumes: Collection[str]) -> list[Conflict]:
+        """Return the restrictions that cannot be applied on a server with these volumes below it."""
+        malformed = [
+            (entry.key, f"{entry} can match no address", hint)
+            for entry in self._entries()
+            if entry.restricts and (hint := _correction(entry.pattern))
+        ]
+        return [*malformed, *self._idle_exclusions(volumes), *self._idle_certificates(volumes), *self._idle_logins()]
 
-    def ineffective_rejects(self, volumes: Collection[str]) -> Iterator[str]:
-        """Yield a warning for each `reject` rule that cannot take effect on a server with these volumes below it."""
-        yield from self._flawed_patterns("reject")
-        attachable = {*self.allow, *self.logins, *(self.certified if self.tls else ())}
+    def _idle_exclusions(self, volumes: Collection[str]) -> Iterator[Conflict]:
+        attachable = {*self.allow, *self.logins, *self.certified}
         for volume, patterns in self.reject.items():
             key = f"auth.addr.{volume}.reject"
             if volume not in volumes:
-                yield no_effect(key, f"there is no volume '{volume}' below this server")
-            elif all(pattern.startswith("!") for pattern in listed(patterns)):
-                yield no_effect(key, "it lists no address to reject ('!' marks an exception)")
-            elif attachable and volume not in attachable:
-                yield no_effect(key, f"clients attach to {', '.join(sorted(attachable))}, not to {volume}")
+                yield unknown_volume(key, volume, volumes)
+            elif _has_only_exceptions(patterns):
+                yield key, f"{key} lists no address to reject", "remove the '!', which marks an exception"
+            elif listed(patterns) and attachable and volume not in attachable:
+                hint = f"name a volume that clients attach to: {', '.join(sorted(attachable))}"
+                yield key, f"{key} rejects no client, because none attaches to '{volume}'", hint
+        for volume, patterns in self.allow.items():
+            key = f"auth.addr.{volume}.allow"
+            if _has_only_exceptions(patterns) and (volume in self.logins or volume in self.certified):
+                hint = f"list the addresses in auth.addr.{volume}.reject, without '!'"
+                yield key, f"{key} does not keep out a client that has a login", hint
 
-    def ineffective_certificates(self, volumes: Collection[str]) -> Iterator[str]:
-        """Like `ineffective_rejects`, for the `ssl-allow` rules."""
+    def _idle_certificates(self, volumes: Collection[str]) -> Iterator[Conflict]:
         for volume in self.certified:
             key = f"auth.login.{volume}.ssl-allow"
             if volume not in volumes:
-                yield no_effect(key, f"there is no volume '{volume}' below this server")
+                yield unknown_volume(key, volume, volumes)
             elif not self.tls:
-                yield no_effect(key, "transport.socket.ssl-enabled is off")
+                yield key, f"{key} cannot be applied without TLS", "turn on transport.socket.ssl-enabled, or remove it"
+
+    def _idle_logins(self) -> Iterator[Conflict]:
+        open_volumes = [volume for volume, patterns in self.allow.items() if listed(patterns) and not self.strict]
+        for user, password in self.passwords.items():
+            key = f"auth.login.{user}.password"
+            if password == "":
+                yield key, f"{key} is empty", "set a password; if it is a parameter, check the value that you pass"
+            elif open_volumes and not self._users():
+                volume = open_volumes[0]
+                hint = f"replace auth.addr.{volume}.allow with: auth.login.{volume}.allow {user}"
+                yield key, f"{key} is set, but no client needs a password", hint
+
+    def ineffective_permissions(self, kind: str) -> Iterator[str]:
+        """Yield a warning for each entry of the `allow` or `reject` rules that should admit clients, and cannot."""
+        for entry in self._entries():
+            if entry.key.endswith(kind) and not entry.restricts and (hint := _correction(entry.pattern)):
+                yield f"{entry} has no effect: {hint}"
 
     def ineffective_passwords(self, export: str) -> Iterator[str]:
         """Yield a warning for each password of a user who may attach to no volume."""
         for user in sorted(set(self.passwords) - self._users()):
             yield f"auth.login.{user}.password has no effect: allow the user {user} by auth.login.{export}.allow"
-
-    def _flawed_patterns(self, kind: str) -> Iterator[str]:
-        for key, pattern in self._address_patterns():
-            if key.endswith(kind) and (flaw := _flaw(pattern)):
-                yield no_effect(f"{pattern[:60]!r} in {key}", flaw)
 
     def _users(self) -> set[str]:
         return {user for allowed in self.logins.values() for user in listed(allowed)}
@@ -234,20 +273,37 @@ class Rules:
         return found + [f"{user} cannot log in: set auth.login.{user}.password" for user in without_password]
 
 
+def unknown_volume(key: str, name: str, volumes: Collection[str]) -> Conflict:
+    return key, f"no volume '{name}' below this server", f"the volumes below it are: {', '.join(sorted(volumes)[:20])}"
+
+
+def _has_only_exceptions(patterns: Patterns) -> bool:
+    entries = listed(patterns)
+    return bool(entries) and all(each.startswith("!") for each in entries)
+
+
+def _encoded(password: str) -> bytes:
+    """A password need not be UTF-8, and a `UnicodeEncodeError` would contain it."""
+    return password.encode(errors="surrogatepass")
+
+
 # --- TLS --------------------------------------------------------------------------------------------------------------
 # Both client and server present a certificate.
 
 OWN_CERT, PRIVATE_KEY, CA_LIST = (f"/etc/ssl/glusterfs.{kind}" for kind in ("pem", "key", "ca"))
 """The default paths that GlusterFS uses."""
 UNUSED = (
-    *(f"transport.socket.ssl-{name}" for name in ("cert-depth", "dh-param", "ec-curve")),
+    *(f"transport.socket.ssl-{name}" for name in ("dh-param", "ec-curve")),
     *(f"transport.socket.{name}" for name in ("keepalive*", "lowlat", "nodelay", "own-thread", "read-fail-log")),
     *(f"transport.{name}" for name in ("address-family", "ib-verbs.*", "keepalive", "rdma.*", "tcp-user-timeout")),
     *("tcp-window-size", "transport.window-size", "transport.socket.window-size", "window-size", "non-blocking-io"),
     *("address-family", "ib-verbs-*", "limits.transaction-size", "event-threads", "own-thread", "grace-timeout"),
-    *("debug", "rpc-auth.*", "volume-id"),
+    *("debug", "rpc-auth.auth-*", "rpc-auth.addr.namelookup", "volume-id"),
 )
-"""The GlusterFS options that both clients and servers ignore. Most tune sockets, other transports or OpenSSL."""
+"""The GlusterFS options that both clients and servers ignore. Most tune sockets, other transports or OpenSSL.
+
+List no option that restricts access, such as `ssl-cert-depth` or `rpc-auth.addr.*.reject`: a spec with one must fail.
+"""
 UNLESS_TLS = unless("transport.socket.ssl-enabled is on", lambda node: node.ssl_enabled)
 CLEARTEXT_PASSWORD = "the password is sent unencrypted: turn on transport.socket.ssl-enabled"
 
@@ -255,6 +311,14 @@ CLEARTEXT_PASSWORD = "the password is sent unencrypted: turn on transport.socket
 def is_local(host: str) -> bool:
     """Return whether a connection to this host or unix socket stays on the local machine."""
     return host.startswith(("/", "127.")) or host in ("localhost", "::1")
+
+
+def forgotten_tls(enabled: bool | None, own_cert: str, private_key: str, ca_list: str) -> list[Conflict]:
+    """Return a problem if a node has TLS files, and would use clear text only because that is the default."""
+    key = "transport.socket.ssl-enabled"
+    if enabled is None and (own_cert, private_key, ca_list) != (OWN_CERT, PRIVATE_KEY, CA_LIST):
+        return [(key, f"TLS files are named, but {key} is not set", f"set {key} to on, or to off for clear text")]
+    return []
 
 
 def missing_files(own_cert: str, private_key: str, ca_list: str) -> list[str]:
@@ -288,7 +352,9 @@ def tls_context(
     except (OSError, ssl.SSLError) as error:
         raise _unusable(error, ca_list, "ssl-ca-list") from None
     try:
-        context.load_cert_chain(own_cert, private_key)
+        load_key_pair(context, own_cert, private_key)
+    except EncryptedKey:
+        raise refusal(errno.EINVAL, *encrypted_key_advice(private_key)) from None
     except (OSError, ssl.SSLError) as error:
         raise _unusable(error, f"{own_cert}, {private_key}", "ssl-own-cert or ssl-private-key") from None
     if ciphers is not None:
@@ -297,6 +363,27 @@ def tls_context(
         except ssl.SSLError as error:
             raise _unusable(error, ciphers, "ssl-cipher-list") from None
     return context
+
+
+class EncryptedKey(Exception):
+    """A private key needs a passphrase, which a service has no way to get."""
+
+
+def load_key_pair(context: ssl.SSLContext, own_cert: str, private_key: str) -> None:
+    """Load a certificate and its key. Raise `EncryptedKey` where OpenSSL would prompt on the terminal."""
+
+    def refuse_passphrase() -> NoReturn:
+        raise EncryptedKey
+
+    context.load_cert_chain(own_cert, private_key, password=refuse_passphrase)
+
+
+def encrypted_key_advice(path: str) -> tuple[str, Remedy, Remedy]:
+    return (
+        f"the TLS key {path} is encrypted with a passphrase",
+        Remedy("to write a copy without one", ("openssl", "pkey", "-in", path, "-out", f"{path}.plain")),
+        Remedy("then name that copy in transport.socket.ssl-private-key"),
+    )
 
 
 def _unusable(error: OSError, subject: str, option: str) -> OSError:

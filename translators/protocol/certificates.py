@@ -16,17 +16,17 @@ from typing import NamedTuple
 
 from volgraph.graph import SecretFile
 from volgraph.graph.logs import get_logger, log_ignored
-from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy
+from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, one_line
 from volgraph.volspec.errors import printable
 
-from .auth import tls_context
+from .auth import EncryptedKey, encrypted_key_advice, load_key_pair, tls_context
 
 log = get_logger()
 
 WARNING_SECONDS = 30 * 86400
 FILE_BYTES_MAX = 16 * 1024 * 1024
 RENEW = (
-    Remedy("replace it; for a deployment, volgraph renew DIR writes the files to install"),
+    Remedy("replace it; if init wrote it, volgraph renew writes the files to install"),
     Remedy("then", ("volgraph", "reload", SPEC)),
 )
 
@@ -151,8 +151,11 @@ class TlsFiles(SecretFile[LoadedTls]):
     def mismatches(self) -> Sequence[str]:
         if not (os.path.isfile(self._own_cert) and os.path.isfile(self.path)):  # a pipe can be read only once
             return ()
-        try:  # the empty password prevents a prompt
-            ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(self._own_cert, self.path, password="")
+        try:
+            load_key_pair(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), self._own_cert, self.path)
+        except EncryptedKey:
+            fact, *remedies = encrypted_key_advice(self.path)
+            return [one_line(fact, remedies)]
         except OSError as error:
             if isinstance(error, ssl.SSLError) and error.reason in _KEY_MISMATCHES:
                 return [f"the certificate {self._own_cert} does not match the key {self.path}"]

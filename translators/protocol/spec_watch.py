@@ -55,8 +55,8 @@ log = get_logger()
 
 # --- validating and completing fetched specs --------------------------------------------------------------------------
 
-LOCAL_ONLY_TYPES = frozenset(("storage/posix", "protocol/server"))
-"""Types that a fetched spec may not use, because they would let a server access or export a local directory."""
+LOCAL_ONLY_TYPES = frozenset(("storage/posix", "protocol/server", "features/follow"))
+"""Types that a fetched spec may not use, because a server could reach a local directory or cloud credentials."""
 
 
 def refuse_local_types(spec: Spec, source: str) -> None:

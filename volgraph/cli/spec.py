@@ -34,7 +34,7 @@ from .common import (
 )
 from .pages import default_of, facts_of, page, summary_of
 lazy from ..daemon.reloads import expiry_in_runners
-lazy from ..spec_checks import nesting_warnings, spec_warnings
+lazy from ..spec_checks import check_servers, nesting_warnings, spec_warnings
 lazy from .stored_mode import stored_obstacles, stored_warnings
 lazy from .tolerance import Stored, tolerance
 
@@ -78,6 +78,7 @@ async def check(args: argparse.Namespace) -> int:
     for spec in args.specs:
         try:
             graph = graphs[spec] = await linked(args, spec, serve=True)
+            server_warnings = await check_servers(graph)
         except SpecError as error:
             print(error, file=sys.stderr)
             status = 1
@@ -87,7 +88,7 @@ async def check(args: argparse.Namespace) -> int:
             status = 1
             continue
         stored[spec] = await stored_obstacles(graph)
-        warnings = [*await spec_warnings(graph, spec), *stored_warnings(graph, stored[spec], spec)]
+        warnings = [*await spec_warnings(graph, spec), *server_warnings, *stored_warnings(graph, stored[spec], spec)]
         for warning in (*warnings, *await _outdated_certificates(graph, spec)):
             print(f"{spec}: warning: {warning}", file=sys.stderr)
         if unusable := list(_unusable_bricks(graph)):

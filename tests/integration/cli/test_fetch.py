@@ -84,6 +84,15 @@ async def test_fetched_spec_may_not_use_local_directories(network: SimNetwork) -
 
 
 @pytest.mark.anyio
+async def test_fetched_spec_may_not_use_cloud_credentials(network: SimNetwork, tmp_path: Path) -> None:
+    with (tmp_path / "client.vol").open("a") as spec:
+        spec.write("volume copy\n type features/follow\n subvolumes far\nend-volume\n")
+    with pytest.raises(SpecError, match=r"a fetched spec may not use features/follow"):
+        async with volgraph.open("gluster://server/any", seams=Seams(network=network.at("client"))):
+            pass
+
+
+@pytest.mark.anyio
 async def test_fetched_spec_error_has_url_and_location(network: SimNetwork) -> None:
     with pytest.raises(SpecError, match=r"gluster://server/broken:2:8: unknown type 'storage/posx'"):
         async with volgraph.open("gluster://server/broken", seams=Seams(network=network.at("client"))):

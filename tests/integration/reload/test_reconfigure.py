@@ -5,6 +5,7 @@ import fcntl
 import os
 from contextlib import nullcontext
 from pathlib import Path
+from unittest import mock
 
 import anyio
 import attrs
@@ -24,9 +25,11 @@ from tests.support.waiting import until
 from volgraph import reloading
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Acknowledged, Call, Fd, ReadyReply, Translator, Written, fail
 from volgraph.graph.features import features_of
+from volgraph.graph.net.asyncio import Sockets
 from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Memory
 from volgraph.translators.base import exchange
+from volgraph.volspec import SpecError
 
 pytestmark = pytest.mark.anyio
 
@@ -566,6 +569,37 @@ async def test_servers_own_options_change_without_restart(spec):
             await server.reconfigure(served.replace("127.0.0.1", "127.0.0.2"))
             assert node.clients == 0
         assert server.graph.node("mirror") is mirror
+
+
+async def test_refused_reload_keeps_the_rules_and_the_published_spec(spec, tmp_path):
+    def with_option(line):
+        return served.replace("  option listen-port", f"  option {line}\n  option listen-port")
+
+    published, leaky = tmp_path / "public.vol", tmp_path / "leaky.vol"
+    served = SPEC + SERVER.format(export="mirror").replace("  subv", f"  option volume-filename {published}\n  subv")
+    async with volgraph.open(saved(served), reloadable=True) as server:
+        node = server.graph.top
+        published.write_text(client := CLIENT.format(port=node.port, export="mirror"))
+        leaky.write_text(client.replace("end-volume", "  option password hunter2\nend-volume"))
+        url = f"gluster://127.0.0.1:{node.port}/any"
+        async with volgraph.open(url) as first:
+            for line in ("auth.addr.miror.reject 127.0.0.1", f"volume-filename.any {leaky}"):
+                with pytest.raises(SpecError):
+                    await server.reconfigure(with_option(line).replace("allow 127.0.0.1", "allow 127.0.0.2"))
+            with mock.patch.object(Sockets, "resolve", side_effect=fail(errno.EHOSTUNREACH)):
+                unknown_host = with_option("auth.addr.mirror.reject laptop")
+                assert await errno_of(server.reconfigure(unknown_host)) == errno.EHOSTUNREACH
+            leaky.replace(published)
+            with pytest.raises(SpecError, match="contains a secret"):
+                await server.reconfigure(served)
+            await first.write_bytes("/file", b"data")
+            async with volgraph.open(url) as second:
+                assert second.graph.top.password is None
+                assert await second.read_bytes("/file") == b"data"
+            with mock.patch.object(Sockets, "resolve", return_value=["127.0.0.1"]):
+                published.write_text(client)
+                await server.reconfigure(unknown_host)
+            await until(lambda: node.clients == 0)
 
 
 async def test_mirror_quarantines_server_reloaded_onto_blank_disk(spec, tmp_path):

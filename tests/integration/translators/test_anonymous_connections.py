@@ -44,7 +44,7 @@ def test_connection_costs_less_than_64_kib_or_80_with_tls(files, loop, uses_tls,
 
 
 def test_reply_that_was_sent_is_not_kept_on_trio(tmp_path):
-    (tmp_path / "large.vol").write_text("#" * 100_000)
+    (tmp_path / "large.vol").write_text("volume a\n type storage/memory\nend-volume\n".ljust(100_000, "#"))
     with crowds.crowded_server("trio", volume_filename=str(tmp_path / "large.vol")) as server:
         server.crowd(25, crowds.fetch_the_spec)
         before = server.resident_bytes()

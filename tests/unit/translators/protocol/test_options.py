@@ -82,6 +82,13 @@ def test_stock_brick_volfile_is_accepted() -> None:
     assert list(server.auth_password) == ["9b4f3a58-30f6-47e2-8f0e-2b5a1e0a8c77"]
 
 
+@pytest.mark.parametrize("stock", [STOCK_CLIENT, STOCK_BRICK], ids=["client", "brick"])
+def test_tls_files_are_accepted_while_tls_is_explicitly_off(stock: str) -> None:
+    graph = link(parse(stock.replace("ssl-enabled off", "ssl-enabled off\n option transport.socket.ssl-ca-list /ca")))
+
+    assert any("ssl-ca-list' has no effect" in warning for warning in graph.warnings)
+
+
 def test_legacy_option_names_are_aliases() -> None:
     fields, problems = read_text(Client, {"remote-host": "h", "remote-subvolume": "v", "transport-timeout": "10"})
     assert (fields["ping_timeout"], problems) == (10.0, {})
@@ -93,6 +100,7 @@ def test_legacy_option_names_are_aliases() -> None:
     ("option", "message"),
     [
         ("transport.socket.ssl-crl-path /etc/ssl/crls", "unknown option"),
+        ("transport.socket.ssl-ca-list /ca", "ssl-enabled is not set"),
         ("transport-type rdma", "is not one of tcp"),
         ("remote-port 70000", "out of range"),
         ("ping-timeout soon", "not a time"),
@@ -163,7 +171,7 @@ def test_ping_timeout_defaults_to_ten_seconds() -> None:
             "the addresses in auth.addr.b.allow need no password",
         ),
         ("login.b.allow anna,ben; login.anna.password x", "ben cannot log in: set auth.login.ben.password"),
-        ("addr.b.allow *; login.b.password x", "auth.login.b.password has no effect: allow the user b"),
+        ("login.b.allow anna; login.anna.password x; login.ben.password y", "auth.login.ben.password has no effect"),
         ("login.b.allow anna; login.anna.password x", ""),
         ("addr.b.allow *", ""),
     ],

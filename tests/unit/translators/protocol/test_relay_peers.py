@@ -193,7 +193,7 @@ async def test_client_supplies_data_once_and_only_for_its_own_references():
 
 
 async def test_relay_does_not_fetch_the_spec_of_a_leaf(tmp_path):
-    (tmp_path / "client.vol").write_text("for the site only")
+    (tmp_path / "client.vol").write_text("volume site\n type storage/memory\nend-volume\n")
     async with tree_of({"b": ("a",)}, without="a") as tree:
         await tree.serve("a", Memory("a"), volume_filename=str(tmp_path / "client.vol"))
         await anyio.sleep(5)

@@ -3,6 +3,7 @@
 import errno
 import os
 import socket
+import subprocess
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -186,6 +187,25 @@ async def test_missing_or_invalid_tls_file_is_named_in_error(authority: Authorit
     with pytest.raises(OSError, match=r"TLS cannot use transport.socket.ssl-ca-list.*client.key"):
         async with volgraph.open(Client("far", remote_host="127.0.0.1", remote_subvolume="b", **fields(options))):
             pass
+
+
+@pytest.mark.parametrize("is_server", [True, False])
+async def test_encrypted_key_is_named_with_a_remedy(authority: Authority, tmp_path: Path, is_server: bool) -> None:
+    options, path = authority.options("server"), tmp_path / "locked.key"
+    encrypt = ("openssl", "pkey", "-in", options["private-key"], "-out", path, "-aes256", "-passout", "pass:words")
+    subprocess.run(encrypt, check=True)
+    given = fields({**options, "private-key": str(path)})
+    if is_server:
+        node = Server("server", [Memory("brick")], listen_port=0, **given)
+    else:
+        node = Client("far", remote_host="127.0.0.1:1", remote_subvolume="b", **given)
+
+    (warning,) = node.secret_files()[0].mismatches()
+    assert "locked.key is encrypted" in warning
+    with pytest.raises(OSError, match=r"(?s)locked.key is encrypted.*openssl pkey") as caught:
+        async with Graph(node):
+            pass
+    assert caught.value.errno == errno.EINVAL
 
 
 def test_password_without_tls_causes_warning() -> None:

@@ -1,17 +1,20 @@
 """The rules for addresses and logins of clients."""
 
+import errno
 import socket
 from pathlib import Path
 
 import anyio
 import pytest
 
+import volgraph
 from volgraph.command import main
 from volgraph.graph import Graph, State
 from volgraph.graph.net.asyncio import Sockets
 from volgraph.translators import Client, Memory, Server
 from volgraph.translators.protocol.auth import Rules, listed, matches
 from volgraph.translators.protocol.server import server as server_module
+from volgraph.volspec import SpecError
 
 PEER = "192.168.1.7:49152"
 
@@ -61,6 +64,8 @@ def test_ipv6_addresses_are_matched_too() -> None:
         ({"logins": {"v": "u"}, "passwords": {"w": "p"}}, "w", "p", "neither"),
         ({"allow": {"v": "*"}, "logins": {"v": "u"}, "passwords": {"u": "p"}}, "u", "q", "wrong password"),
         ({"logins": {"v": "u"}, "passwords": {"u": "pä"}}, "u", "pä", None),
+        ({"logins": {"v": "u"}, "passwords": {"u": "p\udcff"}}, "u", "p\udcff", None),
+        ({"logins": {"v": "u"}, "passwords": {"u": "p"}}, "u", "p\udcff", "wrong password"),
     ],
 )
 def test_client_needs_matching_allow_rule_and_no_rejection(
@@ -78,6 +83,10 @@ def test_any_notation_of_an_address_matches(address: str, pattern: str) -> None:
     assert matches(address, [pattern])
 
 
+def test_repr_of_rules_has_no_password() -> None:
+    assert "hunter2" not in repr(rules(passwords={"anna": "hunter2"}))
+
+
 # --- rules that cannot take effect -----------------------------------------------------------------------------------
 
 
@@ -93,14 +102,14 @@ def resolver(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
 
 
-def check_warnings(tmp_path: Path, capsys: pytest.CaptureFixture[str], *options: str) -> str:
+def check_output(tmp_path: Path, capsys: pytest.CaptureFixture[str], *options: str, status: int = 0) -> str:
     lines = "".join(f"  option {option}\n" for option in options)
     (tmp_path / "s.vol").write_text(
         "volume disk\n  type storage/memory\nend-volume\n"
         "volume brick\n  type performance/io-threads\n  subvolumes disk\nend-volume\n"
         f"volume s\n  type protocol/server\n{lines}  subvolumes brick\nend-volume\n"
     )
-    assert main(["check", str(tmp_path / "s.vol")]) == 0
+    assert main(["check", str(tmp_path / "s.vol")]) == status
     return "\n".join(line for line in capsys.readouterr().err.splitlines() if "io-threads" not in line)
 
 
@@ -108,48 +117,90 @@ def check_warnings(tmp_path: Path, capsys: pytest.CaptureFixture[str], *options:
 @pytest.mark.parametrize(
     ("rule", "reason"),
     [
-        ("auth.addr.brik.reject 127.0.0.1", "there is no volume 'brik'"),
-        ("auth.addr.disk.reject 127.0.0.1", "clients attach to brick, not to disk"),
-        ("auth.addr.brick.reject !127.0.0.1", "it lists no address to reject"),
-        ("auth.addr.brick.reject 127.0.0.0/33", "it is not a valid network"),
+        ("auth.addr.brik.reject 127.0.0.1", "no volume 'brik'"),
+        ("auth.addr.disk.reject 127.0.0.1", "none attaches to 'disk'"),
+        ("auth.addr.brick.reject !127.0.0.1", "lists no address to reject"),
+        ("auth.addr.brick.reject 127.0.0.0/33", "write a valid network"),
         ('auth.addr.brick.reject "192.0.2.1 127.0.0.1"', "separate addresses with commas"),
-        ("auth.addr.brick.reject 127.0.0.256", "it is not an address"),
-        ("auth.addr.brick.reject 127.0.0", "it is not an address"),
-        ("auth.addr.brick.reject 127.0.0.1-9", "it is not an address"),
-        ("auth.addr.brick.reject 127.0.0.1:24007", "it is not an address"),
+        ('auth.addr.brick.reject "10.*,!10.0.0.1 127.0.0.1"', "separate addresses with commas"),
+        ("auth.addr.brick.reject 127.0.0.256", "write an address"),
+        ("auth.addr.brick.reject 127.0.0", "write an address"),
+        ("auth.addr.brick.reject 127.0.0.1-9", "write an address"),
+        ("auth.addr.brick.reject 127.0.0.1:24007", "write an address"),
         ("auth.addr.brick.reject *.example.com", "wildcards match only numeric addresses"),
         ("auth.addr.brick.reject 192.300.*", "wildcards match only numeric addresses"),
         ("auth.addr.brick.reject [::1]", "wildcards match only numeric addresses"),
-        ("auth.addr.brick.reject nowhere", "the host name cannot be resolved"),
-        ("auth.addr.disk.allow *,!10.0.0/8", "it is not a valid network"),
-        ("auth.login.brik.ssl-allow anna", "there is no volume 'brik'"),
-        ("auth.login.brick.ssl-allow anna", "transport.socket.ssl-enabled is off"),
+        ("auth.addr.brick.reject 2001:0db8:*", "omit leading zeros"),
+        ("auth.addr.disk.allow *,!10.0.0/8", "write a valid network"),
+        ('auth.addr.disk.allow "*,10.* !10.0.0.1"', "separate addresses with commas"),
+        ("auth.login.brik.ssl-allow anna", "no volume 'brik'"),
+        ("auth.login.brick.ssl-allow anna", "without TLS"),
+        ("auth.login.brick.password hunter2", "no client needs a password"),
+        ('auth.login.anna.password ""', "is empty"),
+        ("rpc-auth.addr.brick.reject 127.0.0.1", "unknown option"),
+        ("transport.socket.ssl-cert-depth 1", "unknown option"),
     ],
 )
-def test_check_warns_of_a_rule_without_effect(
+def test_restriction_that_cannot_be_applied_is_error_at_its_line(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], rule: str, reason: str
 ) -> None:
-    (warning,) = check_warnings(tmp_path, capsys, "auth.addr.brick.allow 127.*", rule).splitlines()
+    error = check_output(tmp_path, capsys, "auth.addr.brick.allow 127.*", rule, status=1)
 
-    assert "warning: volume s: SECURITY: " in warning
-    assert f"{rule.split()[0]} has no effect: {reason}" in warning
+    assert error.startswith(f"{tmp_path / 's.vol'}:11:")
+    assert reason in error
+    assert "hunter2" not in error
+
+
+@pytest.mark.usefixtures("resolver")
+@pytest.mark.parametrize(
+    ("given", "reason"),
+    [
+        (("auth.addr.brick.allow *", "auth.addr.brick.reject nowhere"), "cannot resolve 'nowhere'"),
+        (("auth.addr.brick.allow *,!nowhere",), "cannot resolve '!nowhere'"),
+        (("auth.addr.brick.allow !10.*", "auth.login.brick.allow anna"), "a client that has a login"),
+        (("auth.addr.brick.allow *", "transport.socket.ssl-ca-list /ca"), "ssl-enabled is not set"),
+    ],
+)
+def test_check_refuses_rules_that_would_admit_too_many(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], given: tuple[str, ...], reason: str
+) -> None:
+    assert reason in check_output(tmp_path, capsys, *given, status=1)
+
+
+@pytest.mark.usefixtures("resolver")
+@pytest.mark.parametrize(
+    "rule",
+    [
+        "auth.addr.disk.allow *.example.com",
+        "auth.addr.disk.allow nowhere",
+        "auth.addr.brick.reject 10.*,!10.0.0/8",
+        "auth.addr.brick.reject 10.*,!nowhere",
+    ],
+)
+def test_permission_without_effect_is_warning(tmp_path: Path, capsys: pytest.CaptureFixture[str], rule: str) -> None:
+    (warning,) = check_output(tmp_path, capsys, "auth.addr.brick.allow 127.*", rule).splitlines()
+
+    assert f"{rule.split()[0]} has no effect" in warning
+
+
+def test_empty_reject_list_is_accepted(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert check_output(tmp_path, capsys, "auth.addr.brick.allow *", 'auth.addr.brick.reject ""') == ""
 
 
 @pytest.mark.usefixtures("resolver")
 def test_check_accepts_rules_that_work(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     reject = "auth.addr.brick.reject laptop,unix,::1,fe80:*,10.*,10.0.?.[1-5],10.0.0.0/255.0.0.0,!10.0.0.1"
-    assert check_warnings(tmp_path, capsys, "auth.addr.brick.allow *", reject) == ""
+    assert check_output(tmp_path, capsys, "auth.addr.brick.allow *", reject) == ""
 
 
-def test_check_warns_of_a_rule_that_its_alias_overrides(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_check_refuses_a_rule_that_its_alias_overrides(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     given = ("auth.addr.brick.allow *", "auth.ip.brick.reject 10.*", "auth.addr.brick.reject 11.*")
-    assert "'auth.ip.brick.reject' has no effect" in check_warnings(tmp_path, capsys, *given)
+    assert "is an alias of" in check_output(tmp_path, capsys, *given, status=1)
 
 
 def test_ssl_allow_alone_admits_clients(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    warnings = check_warnings(tmp_path, capsys, "transport.socket.ssl-enabled on", "auth.login.brick.ssl-allow anna")
+    warnings = check_output(tmp_path, capsys, "transport.socket.ssl-enabled on", "auth.login.brick.ssl-allow anna")
     assert "no client may attach" not in warnings
-    assert "SECURITY" not in warnings
 
 
 @pytest.mark.anyio
@@ -157,7 +208,7 @@ def test_ssl_allow_alone_admits_clients(tmp_path: Path, capsys: pytest.CaptureFi
 @pytest.mark.usefixtures("resolver")
 @pytest.mark.parametrize(
     ("allow", "reject", "admitted"),
-    [("*", "laptop", False), ("*,!laptop", "10.*", False), ("laptop", "10.*", True), ("*", "nowhere", True)],
+    [("*", "laptop", False), ("*,!laptop", "10.*", False), ("laptop", "10.*", True), ("nowhere", "10.*", False)],
 )
 async def test_host_names_are_resolved_at_startup(
     allow: str, reject: str, admitted: bool, caplog: pytest.LogCaptureFixture
@@ -171,15 +222,30 @@ async def test_host_names_are_resolved_at_startup(
                     await graph.next_change()
             assert (client.state is State.UP) is admitted
             assert ("Authentication failed" in client.down_reason) is not admitted
-    assert ("SECURITY: 'nowhere' in auth.addr.brick.reject" in caplog.text) is (reject == "nowhere")
+    assert ("'nowhere' in auth.addr.brick.allow has no effect" in caplog.text) is (allow == "nowhere")
 
 
 @pytest.mark.anyio
 @pytest.mark.both_loops
-async def test_resolver_that_hangs_does_not_block_startup(
+async def test_resolver_that_hangs_fails_the_start_only_for_a_restriction(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(Sockets, "resolve", lambda self, host: anyio.sleep_forever())
     monkeypatch.setattr(server_module, "RESOLVE_SECONDS", 0.01)
-    async with Graph(Server("s", (Memory("brick"),), listen_port=0, auth_reject={"brick": "laptop"})):
+    async with Graph(Server("s", (Memory("brick"),), listen_port=0, auth={"brick": "laptop"})):
         assert "the host name cannot be resolved" in caplog.text
+    server = Server("s", (Memory("brick"),), listen_port=0, auth_reject={"brick": "laptop"})
+    with pytest.raises(OSError, check=lambda error: error.errno == errno.EHOSTUNREACH):
+        async with Graph(server):
+            pass
+    assert server.port == 0
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("enter", [Graph, volgraph.open])
+async def test_python_stack_does_not_start_with_a_misspelled_reject(enter) -> None:
+    server = Server("s", (Memory("brick"),), listen_port=0, auth={"brick": "*"}, auth_reject={"brik": "127.0.0.1"})
+    with pytest.raises(SpecError, match="no volume 'brik'"):
+        async with enter(server):
+            pass
+    assert server.port == 0

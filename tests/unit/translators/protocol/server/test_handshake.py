@@ -1,7 +1,8 @@
 """Which clients may attach to a served volume, and which calls work before that. In virtual time."""
 
 import errno
-from contextlib import nullcontext, suppress
+import os
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -32,6 +33,7 @@ from volgraph.translators.protocol.wire import codecs, handshake, rpc
 from volgraph.translators.protocol.wire.procedures import BY_FOP
 from volgraph.translators.protocol.wire.rpc import Accept
 from volgraph.translators.protocol.wire.xdr import mark
+from volgraph.volspec import SpecError
 
 pytestmark = both_backends
 
@@ -219,7 +221,7 @@ def test_input_is_limited_only_until_the_client_attaches(backend: str) -> None:
 
 
 def test_peer_that_does_not_read_gets_no_pile_of_specs(backend: str, tmp_path: Path) -> None:
-    (tmp_path / "large.vol").write_text("#" * 100_000)
+    (tmp_path / "large.vol").write_text(named_spec("large").ljust(100_000, "#"))
     body = handshake.getspec_request("any")
 
     async def test(world: ServedBrick) -> None:
@@ -236,18 +238,22 @@ def test_peer_that_does_not_read_gets_no_pile_of_specs(backend: str, tmp_path: P
 # --- the spec --------------------------------------------------------------------------------------------------------
 
 
+def named_spec(name: str) -> str:
+    return f"volume {name}\n type storage/memory\nend-volume\n"
+
+
 def test_getspec_returns_spec_for_key_or_default(backend: str, tmp_path: Path) -> None:
     common, special = tmp_path / "common.vol", tmp_path / "special.vol"
-    common.write_text("volume common\n")
-    special.write_text("volume special\n")
+    common.write_text(named_spec("common"))
+    special.write_text(named_spec("special"))
 
     async def test(world: ServedBrick) -> None:
         network = world.network.at("client")
-        assert (await fetch_spec(network, "server", "anything", PORT)).text == "volume common\n"
-        assert (await fetch_spec(network, "server", "special", PORT)).text == "volume special\n"
+        assert (await fetch_spec(network, "server", "anything", PORT)).text == named_spec("common")
+        assert (await fetch_spec(network, "server", "special", PORT)).text == named_spec("special")
         async with world.client() as graph:
             assert await graph.up(10)
-            assert (await client_of(graph).getspec(CALL, "special")).text == "volume special\n"
+            assert (await client_of(graph).getspec(CALL, "special")).text == named_spec("special")
         special.unlink()
         with fails(errno.ENOENT):
             await fetch_spec(network, "server", "special", PORT)
@@ -265,45 +271,90 @@ def client_spec(directory: Path, password: str, volume: str = "brick") -> Path:
 
 
 @pytest.mark.parametrize("rules", [{"auth_reject": {"brick": "stranger"}}, {"auth": {"brick": "*,!stranger"}}])
-@pytest.mark.parametrize(
-    ("password", "volume", "withheld"),
-    [
-        ("hunter2", "brick", True),
-        ("hunter2", "elsewhere", True),
-        ('"hunter2', "brick", True),  # does not parse
-        ("${password}", "brick", False),
-    ],
-)
-def test_rejected_address_gets_no_spec_with_password(
-    backend: str, tmp_path: Path, rules: dict[str, Any], password: str, volume: str, withheld: bool
-) -> None:
-    path = client_spec(tmp_path, password, volume)
+@pytest.mark.parametrize("volume", ["brick", "elsewhere"])
+def test_rejected_address_gets_no_spec(backend: str, tmp_path: Path, rules: dict[str, Any], volume: str) -> None:
+    path = client_spec(tmp_path, "${password}", volume)
 
     async def test(world: ServedBrick) -> None:
-        assert password in (await fetch_spec(world.network.at("client"), "server", "any", PORT)).text
-        with fails(errno.EACCES) if withheld else nullcontext():
+        assert (await fetch_spec(world.network.at("client"), "server", "any", PORT)).text == path.read_text()
+        with fails(errno.EACCES):
             await fetch_spec(world.network.at("stranger"), "server", "any", PORT)
 
     run_with_server(test, backend, volume_filename=str(path), **rules)
-    warnings = Server("s", (Memory("brick"),), volume_filenames={"id": str(path)}, **rules).warnings()
-    assert any(each.startswith("SECURITY: volume-filename client.vol") for each in warnings) is withheld
+
+
+def start_error(backend: str, path: Path) -> str:
+    """Return why a server that publishes this file does not start."""
+
+    async def start() -> None:
+        async with Graph(Server("s", (Memory("brick"),), listen_port=0, volume_filenames={"id": str(path)})):
+            pass
+
+    with pytest.raises(SpecError) as caught:
+        anyio.run(start, backend=backend)
+    return str(caught.value)
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        "hunter2",
+        '"hunter2',
+        "${prefix}hunter2",
+        "`echo hunter2`",
+        "hunter2\n option password ${password}",
+        "${password} # option password hunter2",
+    ],
+)
+def test_server_does_not_start_with_a_published_secret(backend: str, tmp_path: Path, value: str) -> None:
+    error = start_error(backend, path := client_spec(tmp_path, value))
+
+    assert error.startswith(f"{path}:6:")
+    assert "hunter2" not in error
 
 
 @pytest.mark.parametrize("saved", SAVED)
 def test_published_spec_is_decoded_and_checked_for_passwords(backend: str, tmp_path: Path, saved: str) -> None:
-    path = client_spec(tmp_path, "hunter2")
+    path = client_spec(tmp_path, "${password}")
     text = path.read_text()
     path.write_bytes(SAVED[saved](text))
 
     async def test(world: ServedBrick) -> None:
         assert (await fetch_spec(world.network.at("client"), "server", "any", PORT)).text == text
-        with fails(errno.EACCES):
-            await fetch_spec(world.network.at("stranger"), "server", "any", PORT)
 
-    run_with_server(test, backend, volume_filename=str(path), auth_reject={"brick": "stranger"})
+    run_with_server(test, backend, volume_filename=str(path))
+    path.write_bytes(SAVED[saved](text.replace("${password}", "hunter2")))
+    assert "contains a secret" in start_error(backend, path)
 
 
-def test_undecodable_spec_is_not_published_and_causes_warning(backend: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("edited", ["hunter2", "${password}\n hunter2"])
+@pytest.mark.parametrize("existed", [True, False])
+def test_secret_added_after_the_start_is_never_served(
+    backend: str, tmp_path: Path, caplog: pytest.LogCaptureFixture, edited: str, existed: bool
+) -> None:
+    first = client_spec(tmp_path, "${password}").read_text() if existed else None
+
+    async def test(world: ServedBrick) -> None:
+        async def fetch() -> str:
+            return (await fetch_spec(world.network.at("client"), "server", "any", PORT)).text
+
+        client_spec(tmp_path, edited)
+        for _ in range(2):
+            if existed:
+                assert await fetch() == first
+            else:
+                with fails(errno.EPERM):
+                    await fetch()
+        assert client_spec(tmp_path, "${other}").read_text() == await fetch()
+
+    run_with_server(test, backend, volume_filename=str(tmp_path / "client.vol"))
+    assert caplog.text.count("is not published") == 1
+    assert "hunter2" not in caplog.text
+
+
+def test_undecodable_spec_is_not_published_and_causes_warning(
+    backend: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     path = client_spec(tmp_path, "hunter2")
     path.write_bytes(path.read_text().encode("utf-16-le"))
 
@@ -312,15 +363,25 @@ def test_undecodable_spec_is_not_published_and_causes_warning(backend: str, tmp_
             await fetch_spec(world.network.at("client"), "server", "any", PORT)
 
     run_with_server(test, backend, volume_filename=str(path))
-    warnings = Server("s", (Memory("brick"),), volume_filename=str(path)).warnings()
-    assert any("client.vol" in each and "save it as UTF-8" in each for each in warnings)
+    assert any("client.vol" in each and "save it as UTF-8" in each for each in caplog.messages)
+
+
+@pytest.mark.linux
+def test_published_fifo_does_not_block_the_server(backend: str, tmp_path: Path) -> None:
+    os.mkfifo(tmp_path / "client.vol")
+
+    async def test(world: ServedBrick) -> None:
+        with fails(errno.EINVAL):
+            await fetch_spec(world.network.at("client"), "server", "any", PORT)
+
+    run_with_server(test, backend, volume_filename=str(tmp_path / "client.vol"))
 
 
 def test_rule_for_another_volume_does_not_withhold_spec(backend: str, tmp_path: Path) -> None:
-    path = client_spec(tmp_path, "hunter2", "own")
+    path = client_spec(tmp_path, "${password}", "own")
     server = Server("s", (Memory("own"), Memory("other")), auth_reject={"other": "10.*"}, volume_filename=str(path))
 
-    assert "hunter2" in server.spec("any", "10.0.0.1:49152")
+    assert server.spec("any", "10.0.0.1:49152") == path.read_text()
 
 
 def test_getspec_without_spec_fails_with_enoent(backend: str) -> None:
