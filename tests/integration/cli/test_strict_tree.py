@@ -57,7 +57,8 @@ def test_sites_are_minorities_or_init_says_so(hosts, site_servers, outlives):
     done = command("init", "--tree", "--dry-run", "m.vol", *(f"{host}:/disk{n}" for n, host in enumerate(hosts)))
 
     assert volgraph.parse(done.stdout).volumes["mirror"].option_map == {}
-    assert volgraph.link(volgraph.parse(done.stdout)).top.is_strict
+    Path("m.vol").write_text(done.stdout)
+    assert volgraph.link(volgraph.load("m.vol")).top.is_strict
     servers = servers_in(done.stdout)
     assert [servers[name] for name in sorted(servers)] == [f"{host}:24007" for host in site_servers]
     assert done.stderr.splitlines()[-1] == f"m.vol: outlives {outlives}"
