@@ -156,7 +156,7 @@ def test_timeline_lists_only_the_calls_of_the_application():
         async with vol.open("/x", "r+b") as file, file.lock():
             await file.read()
 
-    assert re.findall(r"one +(.*)", check_application(under_faults(client), examples=1).timeline) == [
+    assert re.findall(r"  one +(.*)", check_application(under_faults(client), examples=1).timeline) == [
         "write_text('/x', 'a') -> 1",
         "open('/x', 'r+b') -> ok",
         "/x: lock -> ok",
@@ -205,7 +205,7 @@ def test_retry_loop_without_a_pause_is_reported():
 
     report = failure_of(under_faults(client), replay="one@1 crash abc 5s").report
     assert "never pauses" in report
-    assert report.count("\n") < 250
+    assert report.count("\n") < 25
 
 
 def test_task_that_outlives_the_scenario_is_cancelled():
@@ -258,6 +258,9 @@ async def two_blocks(cluster):
         ({"replay": "one@1 fire a 1s"}, ValueError, "the faults are"),
         ({"replay": "one@1 reset d"}, ValueError, "the servers are"),
         ({"replay": "one@1 crash a"}, ValueError, "duration"),
+        ({"replay": "one@call:1 hold"}, ValueError, "duration"),
+        ({"replay": "one@call:1 hold a 1s"}, ValueError, "no servers"),
+        ({"faults": ["hold"]}, ValueError, "share a path"),
     ],
 )
 def test_misuse_is_explained(arguments, error, message):

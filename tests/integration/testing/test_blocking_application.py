@@ -38,7 +38,7 @@ def running(*functions):
 
 
 def calls_of(scenario, replay=NO_FAULTS):
-    return re.findall(r"\d  one +(.*)", check_application(scenario, replay=replay).timeline)
+    return re.findall(r"  one +(.*)", check_application(scenario, replay=replay).timeline)
 
 
 def failure_of(scenario, **options):

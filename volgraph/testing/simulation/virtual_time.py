@@ -55,7 +55,7 @@ WAIT_IN_REAL_TIME = (
     "subprocess",
     "threading",
 )
-"""The standard modules that time their waits for the kernel or for other threads. They keep the real clock and sleep."""
+"""The standard modules that time their waits for the kernel or for other threads. They keep the real time."""
 
 _clock: ContextVar[_Clock | None] = ContextVar("volgraph.testing.clock", default=None)
 

@@ -13,7 +13,7 @@ from volgraph.graph import Graph
 
 from ..runtime.network import SimProcess
 from .blocking import check_exit
-from .call_log import Record, RecordedVolume
+from .call_log import Access, Record, RecordedVolume
 from .stage import CONNECT_SECONDS, GIVE_UP_SECONDS
 
 CANCELLATIONS_MAX = 100
@@ -95,11 +95,11 @@ _current: ContextVar[Worker | None] = ContextVar("volgraph.testing.worker", defa
 """The worker to which a task belongs."""
 
 
-async def unless_ended(record: Record, what: str, call: Callable[[], Awaitable[Any]]) -> Any:
+async def unless_ended(record: Record, access: Access, call: Callable[[], Awaitable[Any]]) -> Any:
     """Make a call through `record`, but cancel a task of a dead worker instead of giving it an outcome."""
     worker = _current.get()
     if worker is None:
-        return await record(what, call)
+        return await record(access, call)
     if not worker.is_running:
         await asyncio.sleep(0)  # a task that ignores cancellations must not evade the livelock detection
         raise asyncio.CancelledError
@@ -111,4 +111,4 @@ async def unless_ended(record: Record, what: str, call: Callable[[], Awaitable[A
             if not worker.is_running:
                 raise asyncio.CancelledError
 
-    return await record(what, guarded)
+    return await record(access, guarded)
