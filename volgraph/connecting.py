@@ -4,7 +4,7 @@ A volume may be opened and closed in different tasks, but only the task that ope
 holds each graph open in a task of its own.
 
 A local brick belongs to one graph at a time. Connecting to the same bricks again, as a rerun notebook cell does,
-therefore returns a volume on the graph that is already open.
+therefore returns a volume on the graph that is already open. On another event loop, it attaches to that graph.
 """
 
 import asyncio
@@ -36,6 +36,7 @@ from volgraph.volspec import Dialect, Params
 
 from .errors import CLOSED
 from .opening import SCHEME, Source, Types, address_of, chosen_user, graph_of, linked, seconds, started
+from .sharing.owners import GraphThread, current_loop, refuse_deadlock
 from .sharing.plugins import Setting, settings_of, warn_of_uncompared
 from .sync.connection import Connection
 from .sync.volume import VolumeSync
@@ -44,7 +45,7 @@ from .unsynced import UnsyncedChanges, sync_file_systems
 from .vfs.bricks import in_process_leaves
 from .vfs.client import Caller
 from .vfs.front import note_refusal
-from .vfs.portal import LoopThread, require_native_threads
+from .vfs.portal import require_native_threads
 from .volume import Volume
 
 # --- the cache of open graphs -----------------------------------------------------------------------------------------
@@ -67,7 +68,7 @@ class Keeper:
     wait: float
     loop: object
     """The event loop that the graph runs on."""
-    thread: LoopThread | None
+    thread: GraphThread | None
     """The thread of that loop, if it was started for this graph."""
     disks: Use | None
     """The key for sharing the graph. None if it has no local bricks or must not be shared."""
@@ -85,13 +86,13 @@ class Keeper:
     _ended: ReplyFuture[None] = field(init=False, factory=ReplyFuture)
 
     @classmethod
-    def of(cls, graph: Graph, wait: float, *, shared: bool, thread: LoopThread | None = None) -> Keeper:
+    def of(cls, graph: Graph, wait: float, *, shared: bool, thread: GraphThread | None = None) -> Keeper:
         """Return the keeper of this graph or of an identical one on the same local bricks, or create one.
 
         With `thread`, any keeper that has a thread qualifies, and a new one uses `thread`. Without it, the keeper must
         be on the running loop.
         """
-        loop = _running_loop() if thread is None else thread.loop
+        loop = current_loop() if thread is None else thread.loop
         disks = disks_of(graph) if shared else None
         with _lock:
             for keeper in _graph_holders:
@@ -253,14 +254,6 @@ def disks_of(graph: Graph) -> Use | None:
     ]
 
 
-def _running_loop() -> object:
-    """Return asyncio's running loop, or trio's token."""
-    loop = running_loop()
-    if loop is not None:
-        return loop
-    return trio.lowlevel.current_trio_token()
-
-
 def _in_forked_child() -> None:
     """Disown the parent's graphs, but keep references: collecting their tasks would run their cleanup here."""
     global _lock
@@ -296,9 +289,10 @@ class Connector:
         host.notice_fork()
         unused = None
         while True:
-            thread, keeper = LoopThread(), None
+            thread, keeper = GraphThread(), None
             try:
                 graph = unused or graph_in_use(self.source, self.user) or thread.wait(self._linked)
+                refuse_deadlock(graph)
                 keeper = Keeper.of(graph, self.wait, shared=not self.has_seams, thread=thread)
                 if (volume := keeper.volume_sync()) is not None:
                     return self._connection(keeper, volume, graph)
@@ -309,6 +303,7 @@ class Connector:
 
     def _connection(self, keeper: Keeper, volume: Volume, graph: Graph) -> Connection:
         assert keeper.thread is not None
+        keeper.thread.graph = volume.graph
         self.remember(graph)
         if volume.graph.is_reloadable:
             self._graph = volume.graph
@@ -370,8 +365,8 @@ async def connect(
     """Open a volume without a context manager: `vol = await volgraph.connect("mirror.vol")`.
 
     This suits notebooks, web servers and REPLs, because any task on the loop may close the volume with `await
-    vol.aclose()`. Otherwise it is closed when the loop ends. A second `connect` on the same loop with the same spec
-    shares the first one's local bricks, unless `seams` is given.
+    vol.aclose()`. Otherwise it is closed when the loop ends. Other volumes of the same spec share its local
+    bricks.
 
     The arguments and errors are those of `open`.
     """
@@ -404,8 +399,8 @@ def connect_sync(
     """Open a volume for blocking use: `vol = volgraph.connect_sync("mirror.vol")`.
 
     The event loop runs in its own thread. Close the volume with `vol.close()`; otherwise it is closed when the process
-    exits. A second `connect_sync` from any thread with the same spec shares the first one's local bricks, unless
-    `seams` is given.
+    exits. Other volumes of the same spec share its local bricks. If an async volume owns them, a call from the thread
+    of its event loop raises EDEADLK.
 
     A volume from a spec connects again in a forked child, and is closed when it and its files are garbage-collected.
     With `lazy`, the spec is only checked now, so an application can start while its servers are down. Each call then

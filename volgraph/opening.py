@@ -180,8 +180,8 @@ async def open(
 ) -> AsyncIterator[Volume]:
     """Open a volume, as an async context manager: `async with volgraph.open("mirror.vol") as vol`.
 
-    This starts the graph and waits until every node is up or down. If another process owns the local bricks, the volume
-    is used through that process. Leaving the block syncs its changes, closes all open files and stops the graph.
+    This starts the graph and waits until every node is up or down. If another volume owns the local bricks, in any
+    process, calls go through it. Leaving the block syncs its changes, closes all open files and stops the graph.
 
     - `source`: the path or text of a spec, `gluster://HOST[:PORT]/ID`, a `Spec`, or the top translator of a graph.
     - `top`: the spec's volume to use, by default the last.

@@ -1,5 +1,6 @@
 """The state of other processes on this host, which only Linux reports."""
 
+import os
 from contextlib import suppress
 
 from ..host import IS_LINUX
@@ -9,6 +10,8 @@ def why_unresponsive(pid: int) -> str:
     """Return the likely cause and its remedy. `pid` is 0 if the process is in another container."""
     if is_stopped(pid):
         return f"it is suspended; to resume it, run: kill -CONT {pid}"
+    if pid == os.getpid():
+        return "that is this process; if a coroutine waits for this call, run the call with asyncio.to_thread"
     return (
         "it may be healing, or waiting for a disk; if it is your own process and blocks its event loop,"
         " start volgraph keep before it"

@@ -245,14 +245,21 @@ def test_different_spec_for_open_disks_reports_the_difference(tmp_path: Path) ->
     vol = volgraph.connect_sync(PAIR.on_disks(tmp_path))
     edited = PAIR.on_disks(tmp_path)
     edited.read_subvolume = "b"
-    for other, difference in (
-        (edited, "mirror has option read-subvolume unset in that spec, but b in this one"),
-        (Posix("a", directory=str(tmp_path / "a")), "a is a part of mirror in that spec"),
-    ):
-        with pytest.raises(OSError, match=f"{difference}\nhint: close") as caught:
-            volgraph.connect_sync(other)
-        assert caught.value.errno == errno.EBUSY
+    difference = "mirror has option read-subvolume unset in that spec, but b in this one"
+    with pytest.raises(OSError, match=f"{difference}\nhint: close") as caught:
+        volgraph.connect_sync(edited)
+    assert caught.value.errno == errno.EBUSY
     vol.close()
+
+
+def test_replica_of_open_disks_is_read_only(tmp_path: Path) -> None:
+    with volgraph.open_sync(PAIR.on_disks(tmp_path)) as vol:
+        vol.write_bytes("/f", b"text")
+        with volgraph.open_sync(Posix("a", directory=str(tmp_path / "a"))) as replica:
+            assert replica.read_bytes("/f") == b"text"
+            with pytest.raises(OSError, match="a is a part of mirror") as caught:
+                replica.mkdir("/d")
+    assert caught.value.errno == errno.EROFS
 
 
 def test_close_is_idempotent_and_later_calls_raise_enotconn() -> None:

@@ -1,10 +1,11 @@
-"""Sharing one local volume between several processes.
+"""Sharing one local volume between several processes, or several event loops of one.
 
 The first process to open the volume owns its bricks and listens on a control socket beside each one. A later process
 finds the bricks locked, connects to that socket, and becomes a client of the owner's volume, with the permissions of
-its own user.
+its own user. So does another event loop in the owner's process.
 
     acquire               acquiring the bricks, or attaching to their owner
+    owners                the owners in this process, and the waits for them that would deadlock
     successor             starting the next owner
     export                the spec of a stack of objects, for the next owner and for commands
     fingerprint, plugins  checking that two processes have the same volume

@@ -1,11 +1,9 @@
 """Ownership of a volume's bricks: acquiring them, attaching to their owner, or waiting to take them over."""
 
 import errno
-import os
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from socket import gethostname
-from weakref import WeakSet
 
 import anyio
 
@@ -20,6 +18,7 @@ from volgraph.graph.status.text import remedies_of, with_remedies
 from ..text import spec_words
 from ..vfs.bricks import bricks_of, overlaps
 from .control_socket import prepare_sharing, start_listener
+from .owners import owning, wait_for_owner_loop
 from .plugins import warn_of_uncompared
 lazy from .client import FailoverClient
 lazy from .fingerprint import described, difference
@@ -31,8 +30,6 @@ log = get_logger()
 FIRST_PAUSE_SECONDS = 0.005
 PAUSE_SECONDS_MAX = 0.1
 REPORT_WAIT_SECONDS = 0.5
-_owning: WeakSet[Graph] = WeakSet()
-"""The graphs in this process that own bricks."""
 BRIEF_SECONDS = 1.0
 """How long a command delays opening its control sockets. Most commands have exited by then."""
 
@@ -41,16 +38,25 @@ async def enter_or_attach(stack: AsyncExitStack, graph: Graph, wait: float, brie
     """Enter a graph that has local bricks, or a graph attached to their owner. Return the one entered."""
     prepare_sharing(graph)
     used = await claim_or_attach(graph, wait)
-    try:
-        await stack.enter_async_context(used)
-    except DiskBusy as busy:  # a new brick, or one that may hang, is locked only when it is opened
-        used = await _attach_with_retry(graph, busy, wait)
-        await stack.enter_async_context(used)
-    if used is graph and not graph.options.dry_run:  # a dry run has released the bricks again
-        _owning.add(graph)
-        stack.callback(_owning.discard, graph)
-        start_listener(graph, BRIEF_SECONDS if brief else 0)
-    return used
+    if used is graph:
+        try:
+            await stack.enter_async_context(_as_owner(graph, BRIEF_SECONDS if brief else 0))
+            return graph
+        except DiskBusy as busy:  # a new brick, or one that may hang, is locked only when it is opened
+            used = await _attach_with_retry(graph, busy, wait)
+    return await stack.enter_async_context(used)
+
+
+@asynccontextmanager
+async def _as_owner(graph: Graph, listen_after: float = 0) -> AsyncIterator[None]:
+    if graph.options.dry_run:  # it releases the bricks again
+        async with graph:
+            yield
+        return
+    with owning(graph):
+        async with graph:
+            start_listener(graph, listen_after)
+            yield
 
 
 async def _attach_with_retry(graph: Graph, busy: DiskBusy, wait: float) -> Graph:
@@ -71,7 +77,7 @@ async def owned(graph: Graph, wait: float) -> AsyncIterator[None]:
     """Enter a graph as the owner of its bricks, for a long-running process such as `volgraph keep`.
 
     A command may hold the bricks briefly, so this waits, and logs the holder after `REPORT_WAIT_SECONDS`. Raise EBUSY
-    if they are still in use after `wait` seconds, or if the holder is suspended.
+    if they are still in use after `wait` seconds, or if the holder is suspended or is this process.
     """
     prepare_sharing(graph)
     clock = graph.seams.clock
@@ -82,15 +88,14 @@ async def owned(graph: Graph, wait: float) -> AsyncIterator[None]:
             graph.claim()
             break
         except DiskBusy as busy:
-            refuse_own(graph, busy)
-            if clock.monotonic() >= until or is_stopped(_pid(busy)):
+            _check_overlaps(graph, busy)
+            if busy.ours or clock.monotonic() >= until or is_stopped(_pid(busy)):
                 raise ownership_error(busy) from None
             if not logged and clock.monotonic() >= began + REPORT_WAIT_SECONDS:
                 logged = True
                 log.warning("%s; waiting up to %g s for it to exit", busy.filename, wait)
         await clock.sleep(PAUSE_SECONDS_MAX)
-    async with graph:
-        start_listener(graph)
+    async with _as_owner(graph):
         yield
 
 
@@ -134,11 +139,12 @@ async def attach(graph: Graph, busy: DiskBusy, seconds: float) -> Graph | None:
     Raise EPROTONOSUPPORT if the owner has another protocol number, and EBUSY if it is unusable for another reason.
     """
     host.require_linux(f"{busy.filename}; sharing local bricks", "export the volume with volgraph serve")
-    refuse_own(graph, busy)
+    _check_overlaps(graph, busy)
     if not busy.shares:
         return None
     try:
         with anyio.fail_after(max(seconds, 1.0)):
+            await wait_for_owner_loop(graph)
             there = await ask(graph.seams, list(bricks_of(graph).values()), "volume")
     except TimeoutError:
         raise _refusal(busy, "it does not reply", why_unresponsive(_pid(busy))) from None
@@ -151,6 +157,8 @@ async def attach(graph: Graph, busy: DiskBusy, seconds: float) -> Graph | None:
             raise refusal(error.errno, f"{busy.filename}; {error.strerror}") from None
         raise
     if what := difference(described(exported_volume(graph.top)), there):
+        if busy.ours:
+            raise _refusal(busy, f"that is this process, with another spec: {what}", "close the other volume first")
         refused = _refusal(busy, f"it uses another spec: {what}", "use the same spec, or stop that process")
         reload = Remedy("if you have edited the spec, to apply it", ("volgraph", "reload", spec_words(graph).name))
         raise with_remedies(refused, (reload, *remedies_of(refused)))
@@ -162,16 +170,10 @@ def _refusal(busy: DiskBusy, why: str, hint: str) -> OSError:
     return refusal(errno.EBUSY, f"{busy.filename}; {why}" if why else busy.filename, Remedy(hint))
 
 
-def refuse_own(graph: Graph, busy: DiskBusy) -> None:
-    """Raise an error if this process itself holds the lock, since waiting would never end.
-
-    The error is EINVAL if two bricks of the graph overlap, which is a mistake in the spec, and EBUSY otherwise.
-    """
-    if busy.pid and not busy.ours:
-        return
-    refuse_overlaps(graph)
-    if busy.ours:
-        raise _refusal(busy, *_why_not_shared(graph))
+def _check_overlaps(graph: Graph, busy: DiskBusy) -> None:
+    """Raise EINVAL if the graph is waiting for a lock that another of its own bricks holds."""
+    if busy.ours or not busy.pid:
+        refuse_overlaps(graph)
 
 
 def refuse_overlaps(graph: Graph) -> None:
@@ -180,24 +182,6 @@ def refuse_overlaps(graph: Graph) -> None:
     for brick, how, other in overlaps(bricks):
         mistake = f"the directory {bricks[brick]} of brick '{brick}' {how} that of brick '{other}'"
         raise refusal(errno.EINVAL, mistake, Remedy("give each brick a directory of its own, beside the others"))
-
-
-def _why_not_shared(graph: Graph) -> tuple[str, str]:
-    """Return why two volumes in this process cannot share their bricks, and a hint.
-
-    Sharing needs the same spec, and both volumes must have been opened by `connect_sync` or fsspec.
-    """
-    bricks = set(map(os.path.realpath, bricks_of(graph).values()))
-    for other in list(_owning):
-        if bricks & set(map(os.path.realpath, bricks_of(other).values())):
-            here, there = exported_volume(graph.top), exported_volume(other.top)
-            what = difference(described(here), described(there))
-            if not what and here.name != there.name:
-                what = f"{here.name} is a part of {there.name} in that spec"
-            if what:
-                return f"that is this process, with another spec: {what}", "close the other volume first"
-    keep = spec_words(graph).command("keep")
-    return "that is this process, on another event loop", f"open both with volgraph.connect_sync, or first run: {keep}"
 
 
 # --- waiting for ownership --------------------------------------------------------------------------------------------
@@ -224,7 +208,7 @@ async def wait_for_ownership(graph: Graph, wait: float, waits_for: Callable[[Dis
             graph.claim()
             return
         except DiskBusy as busy:
-            refuse_own(graph, busy)
+            _check_overlaps(graph, busy)
             now, pid = clock.monotonic(), str(busy.pid or "")
             if pid != owner and await attach(graph, busy, until - now) is not None:
                 waits_for(busy)

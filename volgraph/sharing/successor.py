@@ -4,6 +4,8 @@ One client, chosen by a lock beside the first brick, starts `volgraph keep`, whi
 it exits. A client is a worse owner, because it might compute for a minute or exit immediately. So it takes over itself
 only if `volgraph keep` does not start, or cannot build the graph from a spec and installed types. Importing the
 application's modules there would run its start-up code, which may open the volume.
+
+A blocking volume also takes over from an owner in its own process, so that the process does not leave a daemon behind.
 """
 
 import errno
@@ -94,6 +96,7 @@ class Successor:
     """Makes this process the owner. It gets the descriptor of the held lock."""
     _launches: list[_Launch] = field(init=False, factory=list)
     """The attempts since this process last had an owner, or tried to become it."""
+    _in_process: bool = field(init=False, default=False)
 
     @classmethod
     def of(cls, graph: Graph, take_over: Callable[[int], None] | None = None) -> Successor:
@@ -120,13 +123,17 @@ class Successor:
             os.close(lock)
         return False
 
-    def owner_found(self) -> None:
-        """Forget the attempts so far: a `volgraph keep` that ends from now on has not failed to start."""
+    def owner_found(self, in_process: bool = False) -> None:
+        """Forget the attempts so far: a `volgraph keep` that ends from now on has not failed to start.
+
+        With `in_process`, this process follows that owner itself.
+        """
+        self._in_process = in_process
         self._launches.clear()
 
     def _launch(self, lock: int, state_dir: os.stat_result) -> bool:
         """Run `volgraph keep`, or return False if it does not work here. The earlier ones have released `lock`."""
-        if self.spec is None:
+        if self.spec is None or self._in_process:
             return False
         failed = [each for each in self._launches if (each.status or 0) > 0]
         if failed or len(self._launches) >= LAUNCHES_MAX:

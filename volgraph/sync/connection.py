@@ -10,6 +10,7 @@ from volgraph.graph import host
 from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.runtime import log_queue
 
+from ..sharing.owners import refuse_deadlock
 from ..vfs.front import Front
 from ..vfs.portal import OtherLoop
 from ..volume import Volume
@@ -72,6 +73,7 @@ class Connection:
         """Write the queued log records and all buffers, then close the volume. In a forked child, do nothing."""
         if self._is_closing or self.is_inherited:
             return
+        refuse_deadlock(self._wrapped.graph)  # the volume stays open, so that another thread can close it
         self._is_closing = True
         with ExitStack() as steps:  # run in reverse order, each even if others fail
             steps.callback(log_queue.wait_for_delivery)

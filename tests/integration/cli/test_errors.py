@@ -271,7 +271,7 @@ def test_missing_brick_directory_is_reported_with_mkdir_hint(command: str, run: 
 
 @pytest.mark.parametrize("command", OPENING)
 def test_busy_brick_error_names_the_owning_pid(command: str, run: Runner, workdir: Path) -> None:
-    with volgraph.open_sync("good.vol", top="p"):  # even this process's own lock conflicts
+    with volgraph.open_sync(POSIX.format(directory=workdir / "brick").replace("volume p", "volume other")):
         status, out, error = run(command, "good.vol")
 
     assert (status, out, one_line(error)) == (1, "", True), error
