@@ -627,7 +627,7 @@ def printed_steps(network, line):
 
 @pytest.mark.nightly
 def test_upload_service_runs_without_root_and_uses_an_added_server():
-    source = next(text for _, text in code_blocks("docs/guide/web-services.md") if text.startswith("# app.py"))
+    source, uploads, *_ = (text for kind, text in code_blocks("docs/guide/web-services.md") if kind == "python")
     uvicorn = f"setpriv --reuid={ANNA} --regid={STAFF} --clear-groups python -m uvicorn app:app --app-dir /srv"
     with own_cluster(4) as network:
         first, *_, added, app = network.hosts
@@ -642,6 +642,7 @@ def test_upload_service_runs_without_root_and_uses_an_added_server():
         app.run(f"echo storage:x:{STAFF}: >>/etc/group; chown {ANNA} {POINT}")
         network.administer(guide("--group"))
         app.run(f"printf %s {shlex.quote(source.replace('data.vol', SPEC))} >/srv/app.py")
+        app.run(f"printf %s {shlex.quote(uploads)} >/srv/uploads.py")
         app.run(f"systemd-run --unit=uploads {uvicorn}")
         upload(1)
 

@@ -26,7 +26,7 @@ pytest.importorskip("uvicorn")
 
 PAGE = "docs/guide/web-services.md"
 EXAMPLES = dict(code_blocks(PAGE))
-ASGI, OUTAGE_TEST, WSGI, _ = (text for language, text in code_blocks(PAGE) if language == "python")
+ASGI, UPLOADS, OUTAGE_TEST, WSGI, _ = (text for language, text in code_blocks(PAGE) if language == "python")
 WORKERS = 3
 LOCAL_STACK = """
 import os
@@ -34,6 +34,11 @@ from volgraph.translators import Afr, Posix
 bricks = [Posix(name, directory=os.path.abspath(name)) for name in ("left", "middle", "right")]
 stack = Afr("mirror", bricks)
 """
+
+
+@pytest.fixture(autouse=True)
+def shared_module(tmp_path):
+    (tmp_path / "uploads.py").write_text(UPLOADS)
 
 
 @pytest.fixture

@@ -1,7 +1,6 @@
 """No broken, partial or conditional upload damages a file of the services in docs/guide/web-services.md."""
 
 import os
-import re
 import socket
 import subprocess
 import sys
@@ -18,18 +17,18 @@ from tests.support.waiting import HANG_SECONDS
 SOURCES = {
     text.split()[1]: text for language, text in code_blocks("docs/guide/web-services.md") if language == "python"
 }
-REQUIRED_VERSION = re.search(r"^def required_version.*?\n\n\n", SOURCES["wsgi.py"], re.DOTALL | re.MULTILINE)[0]
 DJANGO_PROJECT = """
 from django.conf import settings
 from django.core.wsgi import get_wsgi_application
 from django.http import HttpResponse
 from django.urls import path
-from views import DIRECTORIES, store, vol
+from uploads import path_of
+from views import store, vol
 
 def document(request, number):
     if request.method == "PUT":
         return store(request, number)
-    stored = f"/{number % DIRECTORIES}/{number}"
+    stored = path_of(number)
     return HttpResponse(vol.read_bytes(stored)) if vol.exists(stored) else HttpResponse(status=404)
 
 settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"])
@@ -102,7 +101,7 @@ COMPLETE = {
 def serving(framework, server, directory):
     """Run one worker on a mirror in its memory, and yield its port."""
     pytest.importorskip(framework)
-    files = SOURCES | {"views.py": SOURCES["views.py"] + REQUIRED_VERSION, "project.py": DJANGO_PROJECT}
+    files = SOURCES | {"project.py": DJANGO_PROJECT}
     for name, text in files.items():
         (directory / name).write_text(text)
     volgraph.to_spec(recommended_memory_mirror()).save(directory / "data.vol")

@@ -38,7 +38,8 @@ def start_service(run):
     ports = {name: server.port for name, server in run.servers.items()}
     spec = mirror_spec(ports, *run.plan.options, ping=None)
     (run.directory / "data.vol").write_text(spec)
-    (source,) = (text for _, text in code_blocks("docs/guide/web-services.md") if text.startswith("# app.py"))
+    source, uploads, *_ = (text for kind, text in code_blocks("docs/guide/web-services.md") if kind == "python")
+    (run.directory / "uploads.py").write_text(uploads)
     (run.directory / "app.py").write_text(source + "\nlogging.basicConfig(level=logging.INFO)\n")
     listener = run.enter_context(socket.create_server((LOOPBACK, 0)))
     command = [sys.executable, "-m", "uvicorn", "app:app", "--no-access-log", "--fd", str(listener.fileno())]

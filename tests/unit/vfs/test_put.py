@@ -111,6 +111,13 @@ async def test_unsupported_condition_creates_no_parents():
         assert (caught.value.errno, await names(vol)) == (errno.EOPNOTSUPP, [])
 
 
+def test_blocking_put_creates_parents():
+    with volgraph.open_sync(recommended_memory_mirror()) as vol:
+        vol.put("/a/b/f", io.BytesIO(b"data"), parents=True)
+
+        assert vol.read_bytes("/a/b/f") == b"data"
+
+
 async def test_put_creates_parents_again_after_their_removal(mirror):
     await mirror.put("/a/b/f", b"old", parents=True)
     await mirror.rmtree("/a")
