@@ -24,8 +24,7 @@ lazy from cryptography.hazmat.primitives.hashes import SHA256
 lazy from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 lazy from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 
-from volgraph.graph import Buffer, SecretFile, host
-from volgraph.graph.extras import install_hint
+from volgraph.graph import Buffer, SecretFile, host, install_hint
 from volgraph.volspec import EncodingError, decode_text
 
 type Random = Callable[[int], bytes]

@@ -28,6 +28,11 @@ def test_command_installs_only_the_package_for_this_interpreter(monkeypatch):
     assert command("obstore") == ["/opt/my env/bin/python", "-m", "pip", "install", "obstore"]
 
 
+def test_hint_for_the_package_of_a_plugin_names_no_extra():
+    assert extras.install_hint("zstandard").startswith("run: ")
+    assert command("zstandard")[-1] == "zstandard"
+
+
 def test_command_needs_no_pip_in_the_environment(monkeypatch):
     monkeypatch.setitem(sys.modules, "pip", None)
 
