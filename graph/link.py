@@ -4,6 +4,7 @@ All problems are reported together in one `SpecError`. `check` validates a graph
 """
 
 from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
 from typing import Any, NamedTuple
 
 from attrs import define, field
@@ -11,11 +12,12 @@ from attrs import define, field
 from volgraph.volspec import Option, Problem, Spec, SpecError, Volume, Word
 from volgraph.volspec.errors import PROBLEMS_MAX
 from volgraph.volspec.fill import COMMAND_REFUSED, NO_COMMANDS
+from volgraph.volspec.redaction import Text
 
 from . import options
 from .graph import Graph, children_first, exported_volume, sites_of, written_below, written_nodes
 from .linking.placement import misplaced_nodes
-from .linking.redaction import record_parameters, secret_options
+from .linking.redaction import public_part, record_parameters, swallowed_secrets, without_secrets
 from .linking.registry import ALIASES, DATA_LAYOUT_TYPES, KNOWN_TO_GLUSTERFS, USE_GLUSTERFS, Types
 from .runtime.seams import Seams
 from .status import one_line
@@ -149,7 +151,7 @@ def link(
     Raise a SpecError that lists every problem with its position.
     """
     if not isinstance(spec, Spec):
-        raise TypeError(f"link expects a Spec from `parse` or `load`, not {spec!r:.80}")
+        raise TypeError(f"link expects a Spec from `parse` or `load`, not a {type(spec).__name__}")
     linker = _Linker(spec, Types(types))
     linker.link(spec.volumes.values())
     chosen = top if top is not None else spec.top
@@ -160,7 +162,7 @@ def link(
     elif chosen in linker.nodes:
         linker.check_sharing(linker.nodes[chosen])
     if linker.problems:
-        raise linker.error(linker.problems)
+        raise SpecError(sorted(linker.problems, key=_position))
     record_parameters(spec, linker.types)
     graph = Graph(linker.nodes[chosen] if serve else exported_volume(linker.nodes[chosen]), seams or Seams())
     graph.options.listen = serve
@@ -186,7 +188,7 @@ def all_that_is_wrong(error: SpecError, types: Mapping[str, type[Translator]] | 
         return error
     linker = _Linker(error.partial, Types(types), error.flawed)
     linker.link(volume for volume in error.partial.volumes.values() if volume.type.text)
-    return linker.error([*error.problems, *linker.problems])
+    return SpecError(sorted([*error.problems, *linker.problems], key=_position))
 
 
 def _is_from_glusterd(volume: Volume) -> bool:
@@ -210,19 +212,12 @@ class _Linker:
 
     def link(self, volumes: Iterable[Volume]) -> None:
         """Build the nodes in order, recording up to `PROBLEMS_MAX` problems."""
+        self.spec.redactor.classify(partial(public_part, self.types))
         for volume in volumes:
             if len(self.problems) >= PROBLEMS_MAX:
                 self._problem(volume, volume.name, f"there are more errors; the first {PROBLEMS_MAX} are shown", None)
                 return
             self._volume(volume)
-
-    def error(self, problems: list[Problem]) -> SpecError:
-        """Return the error for these problems. It quotes no line that holds a secret."""
-        hidden = {each.value.position.line for each in secret_options(self.spec, self.types) if each.value.position}
-        for problem in problems:
-            if problem.position is not None and problem.position.line in hidden:
-                problem.source_line = None
-        return SpecError(sorted(problems, key=_position))
 
     def check_sharing(self, top: Translator) -> None:
         """Only the volumes below `top` count: a spec may describe alternatives over the same bricks."""
@@ -270,11 +265,12 @@ class _Linker:
         if cls is None:
             return
         fields, bad = options.read_text(cls, volume.option_map, self.spec.folder)
-        bad |= self._needed_commands(volume, cls)
+        bad |= self._needed_commands(volume, cls) | swallowed_secrets(volume, cls)
         written = {option.key.text: option for option in volume.options}
         for key, wrong in bad.items():
             word = written[key].value if wrong.in_value else written[key].key
-            self._problem(volume, word, wrong.message, wrong.hint)
+            message = wrong.message if self.spec.redactor.is_public(word) else wrong.redacted or wrong.message
+            self._problem(volume, word, message, wrong.hint)
         reported = bad or volume.name.text in self.flawed  # a missing option may be one that failed to parse
         absent = [] if reported else list(self._missing_parts(volume, cls))
         for message, hint in absent:
@@ -286,7 +282,8 @@ class _Linker:
         try:
             node = cls(volume.name.text, children, **fields)
         except ValueError as error:
-            self._problem(volume, volume.name, str(error), "see volgraph explain " + volume.type.text)
+            hint = f"see volgraph explain {volume.type}"
+            self._problem(volume, volume.name, without_secrets(str(error), volume, cls), hint)
             return
         self._add_node(volume, node)
 
@@ -301,6 +298,7 @@ class _Linker:
         values = {option.key.text: option.value for option in volume.options}
         node.type_name = volume.type.text
         for option, message, hint in problems_of(node, self.known):
+            message, hint = (without_secrets(text, volume, type(node)) for text in (message, hint))
             self._problem(volume, values.get(option or "", volume.name), message, hint)
         self.known[node] = capabilities(node, self.known)
         self.nodes[volume.name.text] = node
@@ -324,7 +322,7 @@ class _Linker:
             return None
         close = self._similar_type(name)
         hint = f"did you mean '{close}'?" if close else f"volgraph explain lists the types; {OWN_TYPE}"
-        self._problem(volume, volume.type, f"unknown type '{name}'", hint)
+        self._problem(volume, volume.type, t"unknown type {volume.type}", hint)
         return None
 
     def _similar_type(self, name: str) -> str | None:
@@ -361,7 +359,7 @@ class _Linker:
                 key, value = next((key, option.value) for key, option in written.items() if declared.matches(key))
                 close = options.nearest(name, list(self.spec.volumes))
                 hint = f"did you mean '{close}'?" if close else "define that volume earlier in the file"
-                self._problem(volume, value, f"option '{key}' refers to an unknown volume: '{name}'", hint)
+                self._problem(volume, value, t"option '{key}' refers to an unknown volume: {value}", hint)
 
-    def _problem(self, volume: Volume, word: Word, message: str, hint: str | None) -> None:
+    def _problem(self, volume: Volume, word: Word, message: Text, hint: str | None) -> None:
         self.problems.append(self.spec.problem(message, word.position, volume.name.text, hint))

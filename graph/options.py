@@ -10,6 +10,7 @@ import fnmatch
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from types import FunctionType, GenericAlias
 from typing import Any, Literal, get_args, get_origin
 lazy import difflib
@@ -17,13 +18,14 @@ lazy import difflib
 import attrs
 from attrs import frozen
 
+from volgraph.volspec.problem import REDACTED as REDACTED
+from volgraph.volspec.redaction import without_credentials
+
 from . import host
 from .plugins.class_checks import reject_undecorated
 from .translator import Translator, as_node
 
 METADATA_KEY = "volgraph.option"
-REDACTED = "***"
-"""Shown in place of the value of a secret option."""
 
 type Converted[T] = T | Any
 """The annotation for an option that stores a `T`, but also accepts other forms, such as a `Path` or "1KB".
@@ -114,20 +116,22 @@ def option(
     """
     family = "*" in key
 
+    def converted(value: Any, node: Any, field: Any) -> Any:
+        if family:
+            return dict(value)
+        if type is path:
+            value = _resolve_keyword(node, field.alias, value)
+        return type.read(value) if isinstance(value, str) and type is not volume else type.check(value)
+
     def convert(value: Any, node: Any, field: Any) -> Any:
         if not family and (value is None or value is default):
             return value
         try:
-            if family:
-                return dict(value)
-            if type is path:
-                value = _resolve_keyword(node, field.alias, value)
-            return type.read(value) if isinstance(value, str) and type is not volume else type.check(value)
+            if secret or "password" in (key or field.name):
+                return _discreetly(lambda: converted(value, node, field), f"the secret is not a valid {type.name}")
+            return converted(value, node, field)
         except (ValueError, TypeError) as error:
             where = f"option '{field.alias}' of {node.__class__.__name__}"
-            if secret or "password" in (key or field.name):  # the message may quote the value
-                kind = ValueError if isinstance(error, ValueError) else TypeError
-                raise kind(f"{where}: the secret is not a valid {type.name}") from None
             if error.__class__ in (ValueError, TypeError):
                 error.args = (f"{where}: {_abridged(error)}",)
             else:  # a plugin's own exception keeps its arguments
@@ -146,9 +150,18 @@ def option(
     )
 
 
+def _discreetly(read: Callable[[], Any], message: str) -> Any:
+    """Return `read()`, which handles a secret. Any error may quote that, so it is replaced and not chained."""
+    try:
+        return read()
+    except Exception as error:  # a plugin's type may raise anything, such as a KeyError with the value
+        kind = TypeError if isinstance(error, TypeError) else ValueError
+    raise kind(message)
+
+
 def _abridged(error: Exception) -> str:
     """Return the message of an invalid value. It may quote all of that, so the middle of a long one is cut."""
-    text = str(error)
+    text = without_credentials(str(error))
     return text if len(text) <= 500 else f"{text[:60]}...{text[-140:]}"
 
 
@@ -200,7 +213,7 @@ def _declared(cls: type[Translator]) -> Iterator[Option]:
 
 def is_secret(cls: type[Translator], key: str) -> bool:
     """Return whether a spec key holds a secret. An undeclared key does if it contains `password`."""
-    return next((each.secret for each in options_of(cls) if each.matches(key)), "password" in key)
+    return next((each.secret for each in options_of(cls) if each.matches(key)), "password" in key.lower())
 
 
 def nearest(word: str, known: Sequence[str]) -> str | None:
@@ -488,6 +501,8 @@ class OptionError:
     message: str
     hint: str
     in_value: bool = False
+    redacted: str | None = None
+    """The message to use if the word at fault may be a secret. None if `message` does not quote it."""
 
 
 def read_text(
@@ -500,24 +515,26 @@ def read_text(
     declared = options_of(cls)
     fields: dict[str, Any] = {}
     wrong: dict[str, OptionError] = {}
-    seen: dict[str, str] = {}
+    seen: dict[tuple[str, str], str] = {}
     for key, value in given.items():
         known = next((each for each in declared if each.matches(key)), None)
         if known is None:
             if not _is_ignored(cls, key, value):
                 wrong[key] = _undeclared(cls, key)
             continue
-        if not known.is_family and value != given[seen.get(known.field, key)]:
-            wrong[key] = OptionError(f"'{key}' is an alias of '{seen[known.field]}', given before", "keep one of them")
+        slot = known.field, known.member(key)
+        if value != given[seen.get(slot, key)]:
+            wrong[key] = OptionError(f"'{key}' is an alias of '{seen[slot]}', given before", "keep one of them")
             continue
-        seen[known.field] = key
+        seen[slot] = key
         written = cls._alias_prefixes.get(key, "") + value
+        parse = partial(known.type.read, _resolve_relative(written, directory) if known.type is path else written)
         try:
-            read = known.type.read(_resolve_relative(written, directory) if known.type is path else written)
+            read = _discreetly(parse, "the secret is not valid") if known.secret else parse()
         except ValueError as error:
             hint = NO_BASE_DIR_HINT if known.type is path and directory is None else f"it takes: {known.type.name}"
-            reason = "the secret is not valid" if known.secret else _abridged(error)
-            wrong[key] = OptionError(f"option '{key}': {reason}", hint, in_value=True)
+            redacted = None if known.secret else f"option '{key}': {_without_value(error, written, known.type)}"
+            wrong[key] = OptionError(f"option '{key}': {_abridged(error)}", hint, True, redacted)
             continue
         if known.is_family:
             fields.setdefault(known.field, {})[known.member(key)] = read
@@ -526,16 +543,21 @@ def read_text(
     return fields, wrong
 
 
+def _without_value(error: ValueError, value: str, kind: OptionType) -> str:
+    """Return why a value is invalid, without any part of it: what its type reports for `***`, if that is the same."""
+    try:
+        kind.read(REDACTED)
+    except ValueError as general:
+        if str(general) == str(error).replace(value, REDACTED):
+            return str(general)
+    return f"{REDACTED} is not valid"
+
+
 def ignored(cls: type[Translator], given: Mapping[str, str]) -> list[str]:
-    """Return the given keys that have no effect, including family members that a later alias overrides."""
+    """Return the given keys that have no effect."""
     declared = options_of(cls)
     undeclared = (key for key in given if not any(each.matches(key) for each in declared))
-    found = [key for key in undeclared if _is_ignored(cls, key, given[key])]
-    for family in (each for each in declared if each.is_family and each.aliases):
-        keys = [key for key in given if family.matches(key)]
-        last = {family.member(key): key for key in keys}
-        found += [key for key in keys if given[key] != given[last[family.member(key)]]]
-    return found
+    return [key for key in undeclared if _is_ignored(cls, key, given[key])]
 
 
 def missing(cls: type[Translator], given: Mapping[str, str]) -> list[Option]:
@@ -553,7 +575,9 @@ def _undeclared(cls: type[Translator], key: str) -> OptionError:
     if key in cls._unsupported_switches:
         message = f"option '{key}' is known to GlusterFS, not supported here"
         return OptionError(message, "if the volume does not need it, write off", in_value=True)
-    return OptionError(f"unknown option '{key}'", _hint(cls, key, options_of(cls)))
+    return OptionError(
+        f"unknown option '{key}'", _hint(cls, key, options_of(cls)), redacted=f"unknown option {REDACTED}"
+    )
 
 
 def _hint(cls: type[Translator], key: str, declared: Sequence[Option]) -> str:

@@ -5,6 +5,7 @@ Suggested reading order:
     source, volume, spec        source text, words and the `Spec` value
     printer                     formatting a spec as text
     problem, errors             error reporting
+    redaction                   which parts of a spec an error may quote
     lookalikes                  confusable characters in pasted text
     decoding                    the encodings of specs, keys and credentials
     fill, lexer, parser         volfiles: escapes and substitution, tokens, grammar

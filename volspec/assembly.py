@@ -5,7 +5,7 @@ from itertools import chain
 
 import attrs
 
-from .errors import PROBLEMS_MAX, Problems
+from .errors import Problems
 from .problem import Problem, shown
 from .source import FIRST, WORD_SIZE_MAX, Position, Source, canonical, forbidden
 from .spec import Spec
@@ -34,12 +34,13 @@ class Assembly:
         self._problems = problems
         self._start = start  # where to report a spec without volumes
         self._last_option_wins = last_option_wins
-        self._undefined: list[tuple[Problem, str]] = []
+        self._undefined: list[tuple[Problem, Word]] = []
         self._flawed: set[str] = set()
 
     def add(self, draft: Draft) -> None:
         """Check a completely parsed volume and add it to the spec."""
         self._problems.volume = draft.name.text if draft.name is not None else None
+        self._problems.redactor.end_volume(draft.type)
         options = self._options(draft.options)
         self._check_subvolumes(draft)
         if draft.name is None:
@@ -66,25 +67,32 @@ class Assembly:
             key = option.key.text
             if (first := kept.get(key)) is not None and not self._last_option_wins:
                 hint = f"its value is already given {_at(first.key.position)}; keep one of them"
-                self._problems.add(f"option {shown(key)} is given twice", option.key.position, hint)
+                self._problems.add(t"option {option.key} is given twice", option.key.position, hint)
             kept[key] = option
         return tuple(kept.values())
 
     def _check_subvolumes(self, draft: Draft) -> None:
         own_name = draft.name.text if draft.name is not None else None
         seen = set()
+        follows_unknown = False  # if so, this may be the key and the value of an option that lacks its keyword
         for word in draft.subvolumes:
             name = word.text
+            is_known = name in self.volumes or name in seen or name == own_name
+            if is_known:
+                self._problems.redactor.reveal(word)
+            elif not follows_unknown and not self._problems.source.begins_line(word.position):
+                self._problems.redactor.reveal_label(word)
+            follows_unknown |= not is_known
             if name in seen:
                 hint = "write each subvolume once: a child is told apart by its name"
-                self._problems.add(f"subvolume {shown(name)} is named twice", word.position, hint)
+                self._problems.add(t"subvolume {word} is named twice", word.position, hint)
             elif name == own_name:
                 hint = "name the volumes below it, which stand earlier in the file"
                 self._problems.add(f"volume {shown(name)} has itself as a subvolume", word.position, hint)
             elif name not in self.volumes and not self.name_lost:
-                problem = self._problems.add(f"subvolume {shown(name)} is not defined before its use", word.position)
-                if len(self._undefined) < PROBLEMS_MAX:
-                    self._undefined.append((problem, name))
+                problem = self._problems.add(t"subvolume {word} is not defined before its use", word.position)
+                if problem is not None:
+                    self._undefined.append((problem, word))
             seen.add(name)
 
     def finish(self) -> Spec:
@@ -93,19 +101,24 @@ class Assembly:
         if not self.volumes and not self._problems.found:
             example = "volumes: {NAME: {type: TYPE}}" if self._problems.source.is_yaml else "volume NAME"
             self._problems.add("no volume in this spec", self._start, f"write at least one: `{example}`")
-        for problem, name in self._undefined:
-            problem.hint = self._hint_for_undefined(name)
-        source = self._problems.source
+        for problem, word in self._undefined:
+            problem.hint = self._hint_for_undefined(word)
+        source, redactor = self._problems.source, self._problems.redactor
         top = next(reversed(self.volumes), "")
-        spec = Spec(self.volumes, top, filename=source.filename, source=source, name_lost=self.name_lost)
+        spec = Spec(
+            self.volumes, top, filename=source.filename, source=source, name_lost=self.name_lost, redactor=redactor
+        )
         self._problems.raise_found(spec, frozenset(self._flawed))
         return spec
 
-    def _hint_for_undefined(self, name: str) -> str:
-        if (later := self.volumes.get(name)) is not None:
+    def _hint_for_undefined(self, word: Word) -> str:
+        """Return the hint for an undefined subvolume. Reveal the word if it turns out to be meant as a name."""
+        if (later := self.volumes.get(word.text)) is not None:
+            self._problems.redactor.reveal(word)
             return f"it is defined {_at(later.name.position)}; move that volume above this one"
-        near = self._problems.nearest(name, reversed(self.volumes))
+        near = self._problems.nearest(word.text, reversed(self.volumes))
         if near is not None:
+            self._problems.redactor.reveal_misspelling(word, near)
             return f"did you mean {shown(near)}?"
         return "define that volume above this one"
 
@@ -122,9 +135,11 @@ def build(volumes: Iterable[VolumeValues], filename: str = "<python>") -> Spec:
     assembly = Assembly(problems, start=None)
     for name, kind, options, subvolumes in volumes:
         problems.volume = name
-        for text in chain((name, kind), options.keys(), options.values(), subvolumes):
+        labels = [(text, shown(text)) for text in chain((name, kind), options, subvolumes)]
+        values = [(value, f"the value of {shown(key)}") for key, value in options.items()]
+        for text, what in labels + values:
             if wrong := forbidden(text):
-                problems.add(f"{wrong} in {shown(text)}", None, "no name or value can hold it")
+                problems.add(f"{wrong} in {what}", None, "no name or value can hold it")
             elif len(text) > WORD_SIZE_MAX:
                 problems.add(f"a word of {len(text)} characters; {WORD_SIZE_MAX} at most", None)
         words = [Option(_word(key), _word(value)) for key, value in options.items()]

@@ -6,6 +6,7 @@ lazy import difflib
 
 from .problem import Problem
 from .problem import printable as printable  # re-exported for other packages
+from .redaction import Redactor, Text
 from .source import Position, Source
 from .spec import Spec
 
@@ -38,23 +39,25 @@ class Problems:
 
     def __init__(self, source: Source) -> None:
         self.source = source
+        self.redactor = Redactor(source)
         self.volume: str | None = None  # the volume being parsed
         self.found: list[Problem] = []
         self.muted = False  # set while the parser skips text that is already known to be invalid
         self._left_out = False
         self._comparisons = COMPARISONS_MAX
 
-    def add(self, message: str, position: Position | None, hint: str | None = None) -> Problem:
-        """Record a problem in the current volume."""
-        problem = Problem(message, self.source.filename, position, self.volume, hint)
+    def add(self, message: Text, position: Position | None, hint: Text | None = None) -> Problem | None:
+        """Record a problem in the current volume, and return it unless it is dropped.
+
+        Text from the spec belongs in a template string, as a `Word`, so that it can be redacted.
+        """
         if self.muted:
-            return problem
-        if len(self.found) < PROBLEMS_MAX:
-            problem.source_line = self.source.line(position)
-            self.found.append(problem)
-        else:
+            return None
+        if len(self.found) >= PROBLEMS_MAX:
             self._left_out = True
-        return problem
+            return None
+        self.found.append(self.redactor.deferred_problem(message, position, self.volume, hint))
+        return self.found[-1]
 
     def nearest(self, word: str, candidates: Iterable[str]) -> str | None:
         """Return the candidate closest to `word`, or None. Each spec has a budget of `COMPARISONS_MAX` comparisons."""
@@ -68,6 +71,7 @@ class Problems:
         """Raise `SpecError` if any problem was recorded."""
         if not self.found:
             return
+        self.redactor.word_problems()
         found = sorted(self.found, key=lambda problem: problem.position or Position(0, 0))
         if self._left_out:
             last = found[-1].position

@@ -16,7 +16,9 @@ from collections.abc import Callable, Mapping
 
 from .errors import Problems
 from .problem import shown
+from .redaction import Text
 from .source import FILE_SIZE_MAX, FIRST, FORBIDDEN_CLASS, WORD_SIZE_MAX, Position, canonical, forbidden
+from .volume import Word
 
 COMMAND_OUTPUT_MAX = 64 << 10
 
@@ -47,19 +49,19 @@ NO_COMMANDS = (
 class Flaw(Exception):
     """An invalid word. `offset` is the position within the word, and `hint` suggests a correction."""
 
-    def __init__(self, message: str, offset: int = 0, hint: str | None = None) -> None:
-        super().__init__(message)
+    def __init__(self, message: Text, offset: int = 0, hint: Text | None = None) -> None:
+        super().__init__()
         self.message, self.offset, self.hint = message, offset, hint
 
 
 def texts_of(params: Params) -> dict[str, str]:
     """Convert parameter values to strings. Raise `TypeError` for a value that is not a string, path or number."""
     if not isinstance(params, Mapping):
-        raise TypeError(f"params has values by their names: write {{'dir': '/srv'}}, not {params!r:.80}")
-    try:
-        return {name: _text_of(value) for name, value in params.items()}
-    except TypeError:
-        raise TypeError(f"params has texts, paths and numbers: write {{'dir': '/srv'}}, not {params!r:.80}") from None
+        raise TypeError(f"params has values by their names: write {{'dir': '/srv'}}, not a {type(params).__name__}")
+    for name, value in params.items():
+        if not isinstance(value, str | bytes | int | float | os.PathLike):
+            raise TypeError(f"params has texts, paths and numbers, but {name!r} is a {type(value).__name__}")
+    return {name: _text_of(value) for name, value in params.items()}
 
 
 def _text_of(value: str | float | os.PathLike[str]) -> str:
@@ -83,7 +85,7 @@ class Filler:
         self.may_skip_commands = False
         """Without a runner, keep the text of a command instead of refusing it."""
         self.skipped_at: set[Position] = set()
-        self._position = FIRST  # of the word that is being expanded
+        self._position = self._end = FIRST  # of the word that is being expanded
         self._in_word: list[str] = []
         self._run = command_runner
         self._command_failed = False
@@ -91,22 +93,24 @@ class Filler:
 
     def bare(self, raw: str, position: Position) -> str | None:
         """Expand an unquoted word of a volfile. On Windows, one that starts with a drive or share keeps backslashes."""
+        end = position._replace(column=position.column + len(raw))
         if os.path.splitdrive(raw)[0] and not re.search(r'\\[ \t"]|`', raw):
             names = raw.split("\\")
-            return self._word(position, lambda: "\\".join(self._pieces(name, quoted=False) for name in names))
-        return self._word(position, lambda: self._pieces(raw, quoted=False))
+            return self._word(position, end, lambda: "\\".join(self._pieces(name, quoted=False) for name in names))
+        return self._word(position, end, lambda: self._pieces(raw, quoted=False))
 
     def string(self, raw: str, position: Position) -> str | None:
         """Expand a volfile string. `raw` is the text between the quotes, and `position` that of the opening quote."""
-        return self._word(position, lambda: self._pieces(raw, quoted=True))
+        end = position._replace(column=position.column + len(raw) + 2)
+        return self._word(position, end, lambda: self._pieces(raw, quoted=True))
 
-    def scalar(self, text: str, position: Position, *, parameters: bool = True) -> str | None:
+    def scalar(self, text: str, position: Position, end: Position, *, parameters: bool = True) -> str | None:
         """Expand a YAML scalar."""
-        return self._word(position, lambda: self._scalar(text, parameters))
+        return self._word(position, end, lambda: self._scalar(text, parameters))
 
-    def _word(self, position: Position, read: Callable[[], str]) -> str | None:
+    def _word(self, position: Position, end: Position, read: Callable[[], str]) -> str | None:
         self._in_word.clear()
-        self._position = position
+        self._position, self._end = position, end
         try:
             text = canonical(read())
             if len(text) > WORD_SIZE_MAX:
@@ -132,7 +136,7 @@ class Filler:
                     hint = r'write the word in quotes, with each backslash doubled: "a\\b"'
                     raise Flaw("a backslash outside a string", offset, hint)
                 case "parameter":
-                    parts.append(self._parameter(text[2:-1], offset))
+                    parts.append(self._parameter(text[2:-1], offset, piece))
                 case "dollar":
                     hint = r'write ${name}, or "\${" in quotes for the two characters themselves'
                     raise Flaw("'${' does not begin a parameter", offset, hint)
@@ -155,15 +159,18 @@ class Filler:
         if name is None:
             hint = r"write ${name}, or \${ for the two characters themselves"
             raise Flaw("'${' does not begin a parameter", hint=hint)
-        return half + self._parameter(name[:-1], 0)
+        return half + self._parameter(name[:-1], 0, found)
 
-    def _parameter(self, name: str, offset: int) -> str:
+    def _parameter(self, name: str, offset: int, found: re.Match[str]) -> str:
         value = self._params.get(name)
         if value is None:
             near = self._problems.nearest(name, self._params)
             given = f" ({shown(near)} is given)" if near is not None else ""
-            hint = f"give it: --set {name}=VALUE, or params={{{name!r}: VALUE}} in Python{given}"
-            raise Flaw(f"no value is given for the parameter {shown(name)}", offset, hint)
+            # Unless it is a whole word or a component of a path, `${name}` may be some characters of a password.
+            is_whole = found[0] in found.string.split("/")
+            word = Word(name) if is_whole else self._part(name)
+            hint = t"give it: --set {word:bare}=VALUE, or params={{{word}: VALUE}} in Python{given}"
+            raise Flaw(t"no value is given for the parameter {word}", offset, hint)
         self.unused.discard(name)
         self._in_word.append(name)
         if wrong := forbidden(value):
@@ -180,17 +187,22 @@ class Filler:
             raise Flaw("a back-tick that is not closed on its line", offset, r'close it, or write "\`" in a string')
         if self._command_failed:  # the spec is already invalid, so run no more commands
             return ""
+        command = self._part(text)
         try:
             output = self._run(text[1:-1])
         except (OSError, ValueError, subprocess.SubprocessError) as error:
             self._command_failed = True
-            raise Flaw(f"the command {shown(text)} failed: {shown(str(error))}", offset) from error
+            raise Flaw(t"the command {command} failed: {self._part(str(error))}", offset) from error
         if len(output) > COMMAND_OUTPUT_MAX:
-            raise Flaw(f"the command {shown(text)} gave more than {COMMAND_OUTPUT_MAX} characters", offset)
+            raise Flaw(t"the command {command} gave more than {COMMAND_OUTPUT_MAX} characters", offset)
         output = output.removesuffix("\n")
         if wrong := forbidden(output):
-            raise Flaw(f"the output of the command {shown(text)} holds {wrong}", offset)
+            raise Flaw(t"the output of the command {command} holds {wrong}", offset)
         return self._within_limit(output, offset)
+
+    def _part(self, text: str) -> Word:
+        """Return text that stems from the current word, for a message."""
+        return Word(text, self._position, self._end)
 
     def _within_limit(self, filled_in: str, offset: int) -> str:
         self._characters_left -= len(filled_in)

@@ -11,6 +11,7 @@ import attrs
 
 from .errors import Problems
 from .fill import Filler
+from .redaction import Text
 from .source import KEYWORDS, WORD_SIZE_MAX, Position
 from .volume import Word
 
@@ -56,21 +57,24 @@ def tokens(text: str, filler: Filler, problems: Problems) -> Iterator[Token]:
         if string_open:
             start, string_open = _inside_open_string(line)
         for found in _TOKEN.finditer(line, start):
-            position = Position(number, found.start() + 1)
+            position, end = Position(number, found.start() + 1), Position(number, found.end() + 1)
             kind = found.lastindex
             raw = found[0]
-            if kind == _WORD and len(raw) <= WORD_SIZE_MAX:
-                yield Keyword(raw, position) if raw in KEYWORDS else Word(raw, position)
+            if raw in KEYWORDS:
+                problems.redactor.reveal(Word(raw, position, end))
+                yield Keyword(raw, position)
+            elif kind == _WORD and len(raw) <= WORD_SIZE_MAX:
+                yield Word(raw, position, end)
             elif kind == _STRING and len(raw) <= WORD_SIZE_MAX:
-                yield Word(raw[1:-1], position)
+                yield Word(raw[1:-1], position, end)
             elif kind == _OPEN_STRING:
                 string_open = True
-                problems.add("this quote is not closed on its line", position, _how_to_close(raw))
-                yield Flawed(raw[:80], position)
+                problems.add("this quote is not closed on its line", position, _how_to_close(raw, position))
+                yield Flawed(raw[:80], position, end)
             elif kind is not None:
                 is_string = kind in (_STRING, _HARD_STRING)
                 value = filler.string(raw[1:-1], position) if is_string else filler.bare(raw, position)
-                yield Flawed(raw[:80], position) if value is None else Word(value, position)
+                yield Flawed(raw[:80], position, end) if value is None else Word(value, position, end)
     yield Keyword("", Position(number + 1, 1))
 
 
@@ -86,8 +90,9 @@ def _inside_open_string(line: str) -> tuple[int, bool]:
     return (len(line), True) if closing < 0 else (closing + 1, False)
 
 
-def _how_to_close(raw: str) -> str:
+def _how_to_close(raw: str, position: Position) -> Text:
     words = raw[1:].split()
     if not words:
         return 'write "" for the empty string'
-    return f'close it: "{words[0]}"' if len(words[0]) <= 80 and words[0].isprintable() else 'close it with "'
+    first = Word(words[0], position, position._replace(column=position.column + raw.index(words[0], 1) + len(words[0])))
+    return t'close it: "{first:bare}"' if len(words[0]) <= 80 and words[0].isprintable() else 'close it with "'

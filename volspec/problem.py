@@ -2,10 +2,11 @@
 
 import attrs
 
-from .lookalikes import lookalike
 from .source import Position
 
 LINE_WIDTH_MAX = 100
+REDACTED = "***"
+"""Shown in place of text that is or may be a secret."""
 
 
 @attrs.define
@@ -23,6 +24,9 @@ class Problem:
     volume: str | None = None
     hint: str | None = None
     source_line: str | None = attrs.field(default=None, repr=False)
+    """The line at `position`. It ends in `***` where the rest may be a secret, and is None if all of it may."""
+    lookalike: str | None = attrs.field(default=None, repr=False)
+    """The description of a confusable character in that line."""
 
     def __str__(self) -> str:
         place = printable(self.file)
@@ -38,8 +42,8 @@ class Problem:
             lines.append(f"  in volume {shown(self.volume)}")
         if self.hint is not None:
             lines.append(f"  hint: {self.hint}")
-        if self.source_line is not None and (found := lookalike(self.source_line)):
-            lines.append(f"  look: {found}")
+        if self.lookalike is not None:
+            lines.append(f"  look: {self.lookalike}")
         return "\n".join(lines)
 
 
@@ -55,6 +59,8 @@ def printable(text: str) -> str:
 
 def _excerpt(line: str, column: int) -> list[str]:
     """Return the part of `line` around `column`, and a second line with a caret under that column."""
+    if line.endswith(REDACTED):
+        column = min(column, len(line) - len(REDACTED) + 1)
     start = max(0, column - 1 - LINE_WIDTH_MAX // 2) if len(line) > LINE_WIDTH_MAX else 0
     part = line[start : start + LINE_WIDTH_MAX].replace("\t", " ")
     lead = "..." if start else ""

@@ -3,6 +3,7 @@
 import errno
 import os
 import re
+from contextlib import suppress
 from typing import Literal
 lazy from difflib import get_close_matches
 
@@ -13,6 +14,7 @@ from .fill import CommandRunner, Filler, Params
 from .lexer import tokens
 from .parser import Parser
 from .problem import Problem
+from .redaction import without_credentials
 from .source import FILE_SIZE_MAX, FIRST, VOLFILE_LINE_END, YAML_LINE_END, Source
 from .spec import YAML_SUFFIXES as YAML_SUFFIXES
 from .spec import Spec
@@ -28,6 +30,7 @@ SCHEME = "gluster://"
 
 
 EXAMPLE = "`volume disk type storage/posix option directory /mnt/disk end-volume`"
+_TEXT_OF_SPEC = re.compile(r"\n|\stype[\s:].*\soptions?[\s:]|\Avolumes:")
 
 
 def parse(
@@ -72,10 +75,9 @@ def spec_text(data: str | bytes, filename: str) -> str:
         raise SpecError([Problem(f"a spec of more than {FILE_SIZE_MAX} bytes", filename, FIRST)])
     if isinstance(data, str):
         return with_line_feeds(data.removeprefix("\ufeff"))
-    try:
+    with suppress(EncodingError):  # not chained, because the error of a codec holds the whole text
         return decode_text(data, "surrogateescape")
-    except EncodingError:
-        raise SpecError([Problem(f"cannot decode the spec: {NOT_TEXT}", filename, FIRST, hint=SAVE_AS)]) from None
+    raise SpecError([Problem(f"cannot decode the spec: {NOT_TEXT}", filename, FIRST, hint=SAVE_AS)])
 
 
 def parse_yaml(text: str | bytes, filename: str = "<string>", params: Params | None = None) -> Spec:
@@ -142,7 +144,10 @@ def load(
     filename = os.path.expanduser(os.fsdecode(path))
     if filename.startswith(SCHEME):
         hint = "volgraph.open takes it as it is; for a file of it: volgraph show URL --format vol >FILE"
-        raise SpecError([Problem("load reads a file, and this spec is handed out by a server", filename, hint=hint)])
+        url = without_credentials(filename)
+        raise SpecError([Problem("load reads a file, and this spec is handed out by a server", url, hint=hint)])
+    if _TEXT_OF_SPEC.search(filename) and not os.path.lexists(filename):  # an error with this name could show a secret
+        raise OSError(errno.ENOENT, "No such spec file: pass the text of a spec to volgraph.parse")
     try:
         with open(filename, "rb") as file:
             text = file.read(FILE_SIZE_MAX + 1)

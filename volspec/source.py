@@ -17,6 +17,7 @@ FORBIDDEN_CLASS = "\0\r\n\ud800-\udc7f\udd00-\udfff"
 UNDECODABLE = re.compile("[\udc80-\udcff]")  # invalid UTF-8 bytes, as `surrogateescape` represents them
 FORBIDDEN = re.compile(f"[{FORBIDDEN_CLASS}]")
 
+_INDENT = re.compile(r"[ \t]*")
 VOLFILE_LINE_END = re.compile("\n")
 YAML_LINE_END = re.compile("[\n\x85\u2028\u2029]")  # the line breaks of YAML 1.1 that decoding leaves
 
@@ -54,6 +55,11 @@ class Source:
         if position is None or not 1 <= position.line <= len(self._lines):
             return None
         return self._lines[position.line - 1]
+
+    def begins_line(self, position: Position | None) -> bool:
+        """Return whether only blanks stand before `position` in its line."""
+        indent = _INDENT.match(self.line(position) or "")
+        return position is not None and indent is not None and indent.end() == position.column - 1
 
 
 def forbidden(text: str) -> str | None:

@@ -10,6 +10,7 @@ import attrs
 from .lookalikes import lookalike
 from .printer import to_vol, to_yaml
 from .problem import Problem
+from .redaction import Redactor, Text
 from .source import Position, Source
 from .volume import Volume
 
@@ -40,6 +41,11 @@ class Spec:
     """The names of the parameters substituted into each word, keyed by the word's position."""
     _skipped_commands: frozenset[Position] = attrs.field(default=frozenset(), repr=False)
     """The values whose command in backticks was not run. `link` accepts them only for options that it ignores."""
+    redactor: Redactor = attrs.field(
+        default=attrs.Factory(lambda self: Redactor(self.source or Source(self.filename, "")), takes_self=True),
+        repr=False,
+    )
+    """Decides which parts of the source an error may quote."""
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Spec):
@@ -107,11 +113,10 @@ class Spec:
         return ""
 
     def problem(
-        self, message: str, position: Position | None = None, volume: str | None = None, hint: str | None = None
+        self, message: Text, position: Position | None = None, volume: str | None = None, hint: Text | None = None
     ) -> Problem:
         """Return a `Problem` at a word's position, for checks that need more than the text, such as those of `link`."""
-        line = self.source.line(position) if self.source is not None else None
-        return Problem(message, self.filename, position, volume, hint, line)
+        return attrs.evolve(self.redactor.problem(message, position, volume, hint), file=self.filename)
 
 
 def _private_file(directory: str, cleanup: ExitStack) -> tuple[int, str]:

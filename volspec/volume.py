@@ -15,17 +15,28 @@ class Word:
 
     text: str
     position: Position | None = attrs.field(default=None, eq=False)
+    end: Position | None = attrs.field(default=None, eq=False, repr=False)
+    """The position after its last character in the source."""
 
     def __str__(self) -> str:
         return self.text
 
+    @property
+    def spans_lines(self) -> bool:
+        """True for a YAML scalar that continues on another line."""
+        return self.position is not None and self.end is not None and self.position.line != self.end.line
+
+    def with_text(self, text: str) -> Word:
+        """Return a word in the same place. An error may quote a part of a word if it may quote all of it."""
+        return Word(text, self.position, self.end)
+
 
 @attrs.define
 class Option:
-    """One `option KEY VALUE` line."""
+    """One `option KEY VALUE` line. Its `repr` omits the value, since only the type tells whether that is a secret."""
 
     key: Word
-    value: Word
+    value: Word = attrs.field(repr=False)
 
 
 @attrs.define
@@ -34,7 +45,7 @@ class Volume:
 
     name: Word
     type: Word
-    options: tuple[Option, ...] = ()
+    options: tuple[Option, ...] = attrs.field(default=(), repr=False)  # even a key may be a part of a password
     subvolumes: tuple[Word, ...] = ()
 
     @property

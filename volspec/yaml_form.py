@@ -24,7 +24,8 @@ from .assembly import Assembly, Draft
 from .errors import Problems, nearest
 from .fill import Filler
 from .lexer import Flawed
-from .problem import printable, shown
+from .problem import REDACTED, printable
+from .redaction import Public
 from .source import FIRST, Position
 from .volume import Option, Word
 
@@ -34,6 +35,10 @@ DEPTH_MAX = 16
 _Loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)  # the fast loader, if PyYAML was built with libyaml
 _UNPRINTABLE = re.compile("[^\t\n\r\x20-\x7e\x85\xa0-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
 _BRACKET = re.compile(r"""\B'[^']*'|"[^"]*"|[\[\]{}]""")  # also matches quoted text, to skip the brackets in it
+# What the pure-Python loader quotes from the text, unlike the punctuation that a loader expected.
+_FOUND = re.compile(r"""(?<!expected )(?<!or )(?<!\S)(?:'.*'|".*")""")
+_COLON = re.compile(r"[ \t]*:")
+_LEADING_KEY = re.compile(r"[ \t]*([\w.*-]+):(?!\S)")
 _BINARY = "tag:yaml.org,2002:binary"
 _VOLUME_KEYS = ("type", "options", "subvolumes")
 
@@ -50,8 +55,11 @@ class YamlReader:
         self._filler = filler
         self._assembly = assembly
         self._problems = problems
+        self._redactor = problems.redactor
+        self._type: Word | None = None  # of the volume being parsed
         self._events: Iterator[yaml.Event] = iter(())
         self._place = FIRST  # the position of the last event
+        self._end = FIRST  # where the last event ends
         self._read = 0  # characters consumed, up to the end of the last event
         self._depth = 0  # collections open after the last event
 
@@ -73,9 +81,21 @@ class YamlReader:
             tab = (self._problems.source.line(place) or "").lstrip(" ").startswith("\t")
             hint = "look at the indentation, brackets and quotes here and above"
             hint = "this line begins with a tab: YAML takes blanks only" if tab else hint
-            self._problems.add(f"YAML: {printable(str(error.problem or error.context))}", place, hint)
+            self._problems.add(_described(error.problem or error.context), place, hint)
+            self._unparsed_line(place)
         except (yaml.YAMLError, ValueError) as error:  # ValueError: an invalid escape, in the pure-Python loader
-            self._problems.add(f"YAML: {printable(str(error))}", self._place)
+            self._problems.add(_described(error), self._place)
+        self._redactor.end_volume(self._type)
+
+    def _unparsed_line(self, place: Position) -> None:
+        """Tell the redactor about the key of a line that YAML has rejected, usually for its indentation."""
+        found = _LEADING_KEY.match(self._problems.source.line(place) or "")
+        if found is None:
+            return
+        key = Word(found[1], Position(place.line, found.start(1) + 1), Position(place.line, found.end(1) + 1))
+        self._redactor.add_key(key, Public.KEY)  # the line may belong to a volume of another type
+        if key.text in _VOLUME_KEYS:
+            self._redactor.reveal(key)
 
     def _unprintable(self, found: re.Match[str]) -> None:
         code = ord(found[0])
@@ -134,14 +154,21 @@ class YamlReader:
             self._problems.volume = None
 
     def _volume(self, name: Word) -> None:
-        draft = Draft(name if type(name) is Word else None, flawed=type(name) is Flawed)
-        self._problems.volume = draft.name.text if draft.name is not None else None
+        is_first = self._problems.source.begins_line(self._place)
         before = len(self._problems.found)
+        self._problems.volume = name.text if type(name) is Word and is_first else None
         event = self._value()
+        # Anything else may be the rest of an unquoted password with brackets.
+        is_name = type(name) is Word and (is_first or isinstance(event, yaml.MappingStartEvent))
+        draft = Draft(name if is_name else None, flawed=not is_name)
+        if is_name:
+            self._problems.volume = name.text
+            self._redactor.reveal(name)
         if isinstance(event, yaml.MappingStartEvent):
             for key in self._keys(event, _VOLUME_KEYS, "of a volume"):
                 if key == "type":
-                    draft.type = self._word(self._value(), "a type")
+                    draft.type = self._type = self._word(self._value(), "a type")
+                    self._redactor.reveal_label(draft.type)
                 elif key == "options":
                     self._options(draft)
                 elif key == "subvolumes":
@@ -150,6 +177,7 @@ class YamlReader:
             self._wrong(event, "a volume is a mapping", "write `{type: TYPE, options: {...}, subvolumes: [...]}`")
         draft.flawed |= len(self._problems.found) > before
         self._assembly.add(draft)
+        self._type = None
 
     def _options(self, draft: Draft) -> None:
         event = self._value()
@@ -158,6 +186,8 @@ class YamlReader:
             return
         while not isinstance(event := self._next(), yaml.MappingEndEvent):
             key = self._word(event, "an option's key")
+            self._redactor.add_key(key)
+            self._reveal_key(key)
             value = self._word(self._value(), "an option's value")
             if type(key) is Word and type(value) is Word:
                 draft.options.append(Option(key, value))
@@ -179,6 +209,9 @@ class YamlReader:
         seen = set()
         while not isinstance(event := self._next(), yaml.MappingEndEvent):
             name = event.value if isinstance(event, yaml.ScalarEvent) else None
+            word = Word(name or "", self._place, self._end)
+            if name is not None:
+                self._reveal_key(word)
             if name in known and name not in seen:
                 seen.add(name)
                 yield name
@@ -190,12 +223,17 @@ class YamlReader:
             else:
                 near = nearest(name.lower(), known)
                 hint = f"did you mean `{near}`?" if near else f"known here: {', '.join(known)}"
-                self._problems.add(f"unknown key {shown(name)} {where}", self._place, hint)
+                self._problems.add(t"unknown key {word} {where}", self._place, hint)
             self._skip(self._next())
+
+    def _reveal_key(self, key: Word) -> None:
+        """Reveal the last event as a key if a colon follows. In brackets, any word without one is a key too."""
+        if _COLON.match(self._problems.source.line(self._end) or "", self._end.column - 1):
+            self._redactor.reveal_label(key)
 
     def _word(self, event: yaml.Event, what: str) -> Word:
         """Return a scalar's word. If the event is not a valid scalar, record a problem and return `Flawed`."""
-        place = self._place
+        place, end = self._place, self._end
         if not isinstance(event, yaml.ScalarEvent):
             self._wrong(event, f"{what} is one word", "give a single value; one with special characters in quotes")
             return Flawed("", place)
@@ -205,8 +243,8 @@ class YamlReader:
             self._problems.add(f"{what} is missing", place, 'write "" for the empty word')
             text = None
         else:
-            text = self._filler.scalar(event.value, place)
-        return Flawed("", place) if text is None else Word(text, place)
+            text = self._filler.scalar(event.value, place, end)
+        return Flawed("", place) if text is None else Word(text, place, end)
 
     def _binary(self, text: str) -> str | None:
         try:
@@ -214,7 +252,7 @@ class YamlReader:
         except ValueError:
             self._problems.add("!!binary that is no base64", self._place, "give the bytes in base64")
             return None
-        return self._filler.scalar(octets.decode(errors="surrogateescape"), self._place, parameters=False)
+        return self._filler.scalar(octets.decode(errors="surrogateescape"), self._place, self._end, parameters=False)
 
     def _wrong(self, event: yaml.Event, message: str, hint: str) -> None:
         """Record that `event` is of the wrong kind, and skip it and its contents."""
@@ -244,7 +282,7 @@ class YamlReader:
         event = next(self._events)
         if event.start_mark is not None and event.end_mark is not None:
             self._place = _position(event.start_mark)
-            self._read = event.end_mark.index
+            self._end, self._read = _position(event.end_mark), event.end_mark.index
         if isinstance(event, yaml.CollectionStartEvent):
             self._depth += 1
             if self._depth > DEPTH_MAX:
@@ -254,8 +292,13 @@ class YamlReader:
             self._depth -= 1
         tag = getattr(event, "tag", None)
         if tag is not None and not (tag == _BINARY and isinstance(event, yaml.ScalarEvent)):
-            self._problems.add(f"the tag {shown(tag)}, which a spec cannot have", self._place, "remove it: all is text")
+            hint = "remove it: all is text; put a value that begins with ! in quotes"
+            self._problems.add("a tag (!), which a spec cannot have", self._place, hint)
         return event
+
+
+def _described(error: object) -> str:
+    return f"YAML: {printable(_FOUND.sub(REDACTED, str(error)))}"
 
 
 def _position(mark: Any) -> Position:

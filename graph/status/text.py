@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 from time import localtime, strftime, time
 
-from attrs import frozen
+from attrs import field, frozen
 
 from volgraph.volspec.errors import printable
 
@@ -79,7 +79,7 @@ class SpecWords:
     """A spec as the user named it, with the options that control how it is read."""
 
     name: str
-    options: Sequence[str] = ()
+    options: Sequence[str] = field(default=(), repr=False)  # they may hold secrets
 
     def command(self, command: str, *words: str, path: str = "", after: str = "") -> str:
         """Return a command line such as `volgraph accept photos.vol b`.

@@ -45,7 +45,7 @@ def test_check_reports_a_result_for_each_spec(run: Runner) -> None:
     lines = error.splitlines()
     assert lines[0].startswith("bad.vol:3:10: ")
     assert lines[1:] == [
-        "      option directry /srv/a",
+        "      option directry ***",
         "             ^",
         "  in volume 'a'",
         "  hint: did you mean 'directory'?",

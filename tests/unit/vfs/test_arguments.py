@@ -62,5 +62,5 @@ def test_non_numeric_wait_is_rejected(wait):
 
 
 def test_link_rejects_unparsed_text():
-    with pytest.raises(TypeError, match="link expects a Spec from `parse` or `load`, not 'volume a"):
+    with pytest.raises(TypeError, match="link expects a Spec from `parse` or `load`, not a str"):
         volgraph.link(OWN)

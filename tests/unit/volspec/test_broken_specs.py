@@ -3,6 +3,7 @@
 import pytest
 
 from tests.support.paths import ROOT
+from volgraph.graph import all_that_is_wrong
 from volgraph.volspec import SpecError, load
 
 SPECS = ROOT / "tests/support/broken_specs"
@@ -68,8 +69,8 @@ BROKEN: dict[str, list[tuple[int, int, str]]] = {
     "subvolumes-no-list.yaml": [(5, 17, "`subvolumes` is a list")],
     "subvolumes-without-names.vol": [(8, 3, "`subvolumes` needs the name of at least one volume")],
     "syntax.yaml": [(3, 4, "YAML:")],
-    "tag.yaml": [(4, 26, "the tag 'tag:yaml.org,2002:python/name:os.getcwd', which a spec cannot have")],
-    "text-between-volumes.vol": [(6, 1, "expected `volume`, found 'here'")],
+    "tag.yaml": [(4, 26, "a tag (!), which a spec cannot have")],
+    "text-between-volumes.vol": [(6, 1, "expected `volume`, found ***")],
     "too-deep.yaml": [(4, 26, "an option's value is one word"), (4, 38, "more than 16 levels of nesting")],
     "two-documents.yaml": [(3, 1, "a second document")],
     "type-after-option.vol": [(3, 3, "`type` must come first in a volume")],
@@ -97,6 +98,7 @@ def test_broken_spec_gives_exactly_its_diagnostics(name: str) -> None:
     with pytest.raises(SpecError) as caught:
         load(path)
 
+    all_that_is_wrong(caught.value)  # only the types tell which values may be quoted
     problems = caught.value.problems
     places = [(problem.position.line, problem.position.column) for problem in problems if problem.position]
     assert places == [(line, column) for line, column, _ in BROKEN[name]]

@@ -213,7 +213,7 @@ def test_failed_command_is_error_and_stops_later_commands(error: Exception) -> N
     found = error_of("`x` option `y` z", command_runner=fail)
 
     assert found[:2] == (3, 12)
-    assert found[2].startswith("the command '`x`' failed: ")
+    assert found[2] == "the command *** failed: ***"  # the type is unknown, so the option may be a secret
     assert ran == ["x"]
 
 

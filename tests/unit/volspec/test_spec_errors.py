@@ -2,19 +2,25 @@
 
 import pickle
 
+import attrs
 import pytest
 
-from volgraph.graph import link
+from volgraph.graph import Translator, all_that_is_wrong, link, option, options
 from volgraph.opening import graph_of
 from volgraph.volspec import Format, Problem, SpecError, Word, nearest, parse
 
 TEXT = "volume a\n\ttype t\n\toption k\tv w\nend-volume\n"
 
 
+@attrs.define(eq=False)
+class Plain(Translator):
+    k: str = option(options.text)
+
+
 def problems(text: str, filename: str = "mirror.vol") -> list[Problem]:
     with pytest.raises(SpecError) as caught:
         parse(text, filename)
-    return caught.value.problems
+    return all_that_is_wrong(caught.value, {"t": Plain}).problems
 
 
 def test_problem_renders_line_caret_volume_and_hint() -> None:

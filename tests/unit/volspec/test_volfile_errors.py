@@ -21,7 +21,7 @@ def positions(text: str) -> list[tuple[int, int]]:
 SINGLE_ERRORS = {
     "type without a word": ("volume a\n  type\nend-volume", 2, 3, "`type` needs a type"),
     "subvolumes without names": ("volume a\n type t\n subvolumes\nend-volume", 3, 2, "`subvolumes` needs"),
-    "option without a value": ("volume a\n type t\n option k\n option l m\nend-volume", 3, 2, "a value for 'k'"),
+    "option without a value": ("volume a\n type t\n option k\n option l m\nend-volume", 3, 2, "a value for ***"),
     "option without anything at the end": ("volume a\n type t\n option", 3, 2, "`option` needs a key"),
     "no type": ("\nvolume a\n option k v\nend-volume", 2, 8, "volume 'a' has no type"),
     "no type, no body": ("volume a end-volume", 1, 8, "volume 'a' has no type"),
@@ -46,10 +46,10 @@ SINGLE_ERRORS = {
     "keyword as a name": ("volume type\n type t\nend-volume", 1, 8, "`type` is a keyword"),
     "no name": ("volume\n type t\nend-volume\nvolume b type t subvolumes x end-volume", 1, 1, "`volume` needs a name"),
     "no name, twice volume": ("volume\n" + A, 1, 1, "`volume` needs a name"),
-    "text between": (A + 'hello `world` and "more\nwords\n' + A.replace("a", "b", 1), 4, 1, "found 'hello'"),
+    "text between": (A + 'hello `world` and "more\nwords\n' + A.replace("a", "b", 1), 4, 1, "found ***"),
     "end-volume alone": (A + "end-volume\n", 4, 1, "`end-volume` without a `volume`"),
     "type outside": (A + "type t option k v end-volume\n", 4, 1, "`type` outside a volume"),
-    "a value of two words": ("volume a\n type t\n option k v w x\n option l m\nend-volume", 3, 13, "found 'w'"),
+    "a value of two words": ("volume a\n type t\n option k v w x\n option l m\nend-volume", 3, 13, "found ***"),
     "an equals sign": ("volume a\n type = t\n option k v\nend-volume", 2, 7, "no `=` before a value"),
     "an equals sign before a value": ("volume a\n type t\n option k = v\nend-volume", 3, 11, "no `=` before a value"),
     "an equals sign before children": (A + "volume b\n type t\n subvolumes = a\nend-volume", 6, 13, "no `=` before"),
@@ -124,7 +124,7 @@ volume a
 """
 
     assert diagnostics(text) == [
-        (3, 14, "expected `option`, `subvolumes` or `end-volume`, found 'w'"),
+        (3, 14, "expected `option`, `subvolumes` or `end-volume`, found ***"),
         (4, 3, "expected `option`, `subvolumes` or `end-volume`, found 'opton'"),
         (5, 12, "this quote is not closed on its line"),
         (7, 8, "volume 'b' has no type"),
@@ -132,9 +132,9 @@ volume a
         (8, 16, "subvolume 'c' is named twice"),
         (8, 18, "volume 'b' has itself as a subvolume"),
         (10, 1, "`end-volume` without a `volume`"),
-        (11, 1, "expected `volume`, found 'stray'"),
+        (11, 1, "expected `volume`, found ***"),
         (12, 8, "volume 'a' is defined again"),
-        (14, 3, "`option` needs a value for 'k'"),
+        (14, 3, "`option` needs a value for ***"),
         (16, 10, "option 'k' is given twice"),
     ]
 
@@ -196,7 +196,7 @@ def test_spec_built_in_python_is_validated_like_text() -> None:
         )
 
     assert [str(problem) for problem in caught.value.problems] == [
-        "<python>: a line feed in 'line\\nend'",
+        "<python>: a line feed in the value of 'k'",
         "<python>: subvolume 'c' is not defined before its use",
         "<python>: volume 'b' has itself as a subvolume",
         "<python>: subvolume 'a' is named twice",
