@@ -21,6 +21,7 @@ from volgraph.graph.status.diagnosis import absences, diagnose, not_up
 from volgraph.graph.status.text import lines
 from volgraph.volspec import Dialect, Params, Spec, SpecError, load, parse
 from volgraph.volspec.reading import SCHEME as SCHEME
+from volgraph.volspec.redaction import without_credentials
 lazy from volgraph.translators.protocol import add_watch, fetch_spec, found_no_server, refuse_local_types
 
 from .errors import CLOSED, StrPath, at_path
@@ -44,6 +45,8 @@ RETRY_SECONDS = 0.2
 
 def address_of(url: str) -> tuple[str, int, str]:
     """Parse a URL into host, port and volfile id. Raise EINVAL if it is malformed."""
+    if (shown := without_credentials(url)) != url and not URL.fullmatch(url):
+        raise OSError(errno.EINVAL, "A URL takes no credentials: write gluster://HOST[:PORT]/ID", shown)
     volume, has_path, _ = url.removeprefix(SCHEME).partition(":/")
     if has_path and "/" in volume:
         raise OSError(errno.EINVAL, f"This is a path in a volume. For the volume write {SCHEME}{volume}", url)
@@ -333,7 +336,8 @@ def graph_of(
         graph.option_warnings = option_warnings(used_nodes(graph.nodes))
         return graph
     if not isinstance(source, Spec | str | bytes | os.PathLike):
-        raise TypeError(f"a volume is opened from a spec, or from a translator such as Memory('a'), not {source!r:.80}")
+        kind = type(source).__name__  # the value may hold a secret
+        raise TypeError(f"a volume is opened from a spec, or from a translator such as Memory('a'), not a {kind}")
     first = _spec_of(source, params, types, dialect)
 
     def link_like_first(spec: Spec, other_top: str | None) -> Graph:
