@@ -89,7 +89,7 @@ def test_retry_example_does_not_repeat_an_append_whose_reply_was_lost():
 
 
 def without_times(timeline):
-    return re.sub(r"^[ \d.]+", "", timeline, flags=re.MULTILINE)
+    return re.sub(r"^(>?)[ \d.]+", r"\1", timeline, flags=re.MULTILINE)
 
 
 def test_outage_examples_pass_and_replay_prints_the_documented_timeline(reader):

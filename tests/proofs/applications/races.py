@@ -102,4 +102,21 @@ async def collect_before_commit(cluster, is_correct):
     assert await cluster.volumes[0].exists("/blobs/new"), "a blob was lost"
 
 
-RACES = (read_then_put, read_then_lock, list_then_rename, exists_then_create, collect_before_commit)
+async def total_of_a_queue(cluster, is_correct):
+    """The late client usually finds no job, so the first run does not show that the total is shared."""
+
+    def drain(vol):
+        for job in vol.listdir("/todo"):
+            with suppress(FileNotFoundError):
+                vol.rename(f"/todo/{job}", f"/{job}")
+                with vol.open("/lock", "ab") as file, file.lock() if is_correct else nullcontext():
+                    vol.put("/count", b"%d" % (int(vol.read_bytes("/count")) + 1))
+
+    await cluster.volumes[0].put("/count", b"0")
+    for path in ("/todo/a", "/todo/b"):
+        await cluster.volumes[0].makedirs(path)
+    await staggered(cluster, drain, drain)
+    assert await cluster.volumes[0].read_bytes("/count") == b"2", "an update was lost"
+
+
+RACES = (read_then_put, read_then_lock, list_then_rename, exists_then_create, collect_before_commit, total_of_a_queue)

@@ -36,6 +36,8 @@ type Stack = Sequence[tuple[str, Sequence[str]]]
 """The lines of the application that have led to a call, innermost first, each with the names that its function uses."""
 
 VALUE_MAX = 40
+NEAR_ROWS = 3
+"""This close to a fault or to the end, even a repeated read may explain a failure."""
 NO_REPLY = "no reply"
 SHOWN_AS = {"next_line": "readline", "commit_file": "commit", "scan": "scandir"}
 UNRECORDED = ("aclose",)
@@ -141,7 +143,9 @@ class CallLog:
             is_needed = event.is_essential or event.outcome == NO_REPLY or distance <= 1
             is_read = event.access.effect is not Effect.CHANGE
             is_poll = (is_read or event.failed) and latest[event.who, event.access.text, event.outcome] is not event
-            return not is_needed, is_poll and distance > 4, event not in marked, is_read and distance > 4, distance
+            is_far = distance > NEAR_ROWS
+            is_noise = is_poll or event.access.effect is Effect.NONE
+            return not is_needed, is_noise and is_far, event not in marked, is_read and is_far, distance
 
         shown = [self.events[index] for index in sorted(sorted(range(len(self.events)), key=rank)[:rows_max])]
         legend = [f"> touches {', '.join(failing.paths)}"] if marked else []
@@ -280,6 +284,8 @@ def recorded_call(
     is_known = isinstance(owner, File | Upload | Volume) or hasattr(owner, "storage_options")  # fsspec is optional
     if name in UNRECORDED or not is_known:
         return "", call
+    if isinstance(owner, Volume) and name == "close":  # its arguments are the wrapper's own
+        arguments = []
     access = _describe(owner, SHOWN_AS.get(name, name), arguments, kwargs)
     return access.text, partial(volume._record, access, call)
 

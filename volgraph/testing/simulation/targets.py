@@ -118,6 +118,9 @@ class Target:
 class Targets:
     """The targets that have not been tried yet."""
 
+    _first_run: tuple[int, Activity]
+    """The seed and the activity of the latest run without faults."""
+
     def __init__(self, space: FaultSpace, rng: random.Random) -> None:
         self._space, self._rng = space, rng
         self._queues: defaultdict[str, list[Target]] = defaultdict(list)
@@ -161,18 +164,19 @@ class Targets:
         for target in self._running:
             if target is self._running[0] or target.fault in struck:
                 self._hits.update(target.features)
-        found = [
-            *(("outages", each) for each in self._outages(schedule.seed, activity)),
-            *(("kills", each) for each in self._kills(schedule.seed, activity)),
-            *(("holds", each) for each in self._holds(schedule.seed, activity)),
-        ]
-        if not schedule.faults:
-            found += (("outages", each) for each in self._random_faults(schedule.seed, activity))
-        for group, target in found:
-            key = (*target.features, target.variant)
-            if not schedule.faults or (key not in self._seen and len(target.context.faults) < FAULTS_MAX):
-                self._seen.add(key)
-                self._queues[group].append(target)
+        seed, is_first = schedule.seed, not schedule.faults
+        found = {"outages": [*self._outages(seed, activity)], "kills": [*self._kills(seed, activity)]}
+        if is_first:
+            self._first_run = seed, activity
+            found["outages"] += self._random_faults(seed, activity)
+        if HOLD in self._space.kinds:
+            found["holds"] = [*(() if is_first else self._holds_of_first_run(activity)), *self._holds(seed, activity)]
+        for group, targets in found.items():
+            for target in targets:
+                key = (*target.features, target.variant)
+                if is_first or (key not in self._seen and len(target.context.faults) < FAULTS_MAX):
+                    self._seen.add(key)
+                    self._queues[group].append(target)
 
     def _allowed(self, kinds: Sequence[str]) -> list[str]:
         return [kind for kind in kinds if kind in self._space.kinds]
@@ -243,22 +247,34 @@ class Targets:
         second, even if it would usually be done by then, and can bring both into a critical section.
         """
         finished = sorted((call for call in activity.calls if call.end), key=_end)
-        for step in activity.steps if HOLD in self._space.kinds else ():
-            call = step.call
-            if step.moment.unit != CALL or (step.held and len(step.earlier_faults) > 1):
-                continue
-            now = bisect_right(finished, call.start, key=_end)
-            if rivals := sum(map(call.is_rival_of, finished[now : now + NEARBY_CALLS])):
-                own = (each.access for each in finished[:now][-NEARBY_CALLS:] if each.who == call.who)
-                follows_read = any(each.effect is Effect.READ and each.conflicts_with(call.access) for each in own)
-                is_change = call.access.effect is Effect.CHANGE
-                rank = Rank.COMMIT if follows_read else Rank.CHANGE if is_change else Rank.READ
-                fault = ScheduledFault(step.moment, HOLD, seconds=DURATIONS[-1])
-                target = attrs.evolve(self._target(seed, step, fault, rank, HOLD), rivals=rivals)
-                if step.held:
-                    features = [("first hold", step.held.site), ("second hold", call.site)]
-                    target = attrs.evolve(target, features=features, variant=tuple(call.access.paths))
-                yield target
+        for step in activity.steps:
+            if step.moment.unit == CALL and not (step.held and len(step.earlier_faults) > 1):
+                now = bisect_right(finished, step.call.start, key=_end)
+                yield from self._hold(seed, step, activity, finished[now : now + NEARBY_CALLS])
+
+    def _holds_of_first_run(self, later: Activity) -> Iterator[Target]:
+        """One client may have done all the work in the first run, so that only a later one shows its rivals."""
+        seed, first = self._first_run
+        calls = [*{(call.who, call.process, call.site, *call.access.paths): call for call in later.calls}.values()]
+        for step in first.steps:
+            if step.moment.unit == CALL and ((HOLD, CALL, step.moment.site), None) not in self._seen:
+                yield from self._hold(seed, step, first, calls[:NEARBY_CALLS])
+
+    def _hold(self, seed: int, step: Step, activity: Activity, others: Sequence[Event]) -> Iterator[Target]:
+        call = step.call
+        if not (rivals := sum(map(call.is_rival_of, others))):
+            return
+        earlier = activity.calls[: activity.calls.index(call)][-NEARBY_CALLS:]
+        reads = (each.access for each in earlier if each.who == call.who and each.access.effect is Effect.READ)
+        if any(map(call.access.conflicts_with, reads)):
+            rank = Rank.COMMIT
+        else:
+            rank = Rank.CHANGE if call.access.effect is Effect.CHANGE else Rank.READ
+        target = self._target(seed, step, ScheduledFault(step.moment, HOLD, seconds=DURATIONS[-1]), rank, HOLD)
+        if step.held:
+            features = [("first hold", step.held.site), ("second hold", call.site)]
+            target = attrs.evolve(target, features=features, variant=tuple(call.access.paths))
+        yield attrs.evolve(target, rivals=rivals)
 
 
 def _end(call: Event) -> float:
