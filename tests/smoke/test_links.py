@@ -77,5 +77,6 @@ def test_packages_mentioned_in_architecture_page_exist() -> None:
 
 def test_no_page_or_hint_installs_volgraph_from_an_index() -> None:
     files = [*PAGES, *(file for top in SOURCE for file in (ROOT / top).rglob("*.py"))]
+    without_url = re.compile(r"""pipx? install ["']?volgraph(?!(\[[\w,]+\])? @ git\+)""")
 
-    assert [file for file in files if re.search(r"""pipx? install ["']?volgraph""", file.read_text())] == []
+    assert [file for file in files if without_url.search(file.read_text())] == []
