@@ -15,6 +15,7 @@ import hmac
 import ipaddress
 import os
 import re
+import struct
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import NamedTuple, NoReturn
@@ -54,14 +55,29 @@ def matches(address: str, patterns: Iterable[str]) -> bool:
 
     A match with a pattern that starts with `!` overrides all other matches and excludes the address.
     """
-    accepted = False
+    accepted, spellings = False, _spellings(address)
     for pattern in patterns:
         wanted = pattern.removeprefix("!")
-        found = fnmatchcase(address, wanted) or _in_network(address, wanted)
+        found = any(fnmatchcase(each, wanted) for each in spellings) or _in_network(address, wanted)
         if found and pattern.startswith("!"):
             return False
         accepted = accepted or (found and not pattern.startswith("!"))
     return accepted
+
+
+def _spellings(address: str) -> list[str]:
+    """Return the forms that a wildcard may expect. In IPv6, any run of zero groups may be written out or as `::`."""
+    try:
+        parsed = ipaddress.IPv6Address(address)
+    except ValueError:
+        return [address]
+    if parsed.ipv4_mapped:
+        return [address, str(parsed.ipv4_mapped)]
+    groups = [f"{group:x}" for group in struct.unpack("!8H", parsed.packed)]
+    runs = [(start, end) for start in range(7) for end in range(start + 2, 9) if set(groups[start:end]) == {"0"}]
+    forms = [":".join(groups), *(f"{':'.join(groups[:start])}::{':'.join(groups[end:])}" for start, end in runs)]
+    zone = f"%{parsed.scope_id}" if parsed.scope_id else ""
+    return [address, *(form + zone for form in forms)]
 
 
 def _network(pattern: str) -> ipaddress.IPv4Network | ipaddress.IPv6Network | None:
@@ -88,7 +104,7 @@ def _correction(pattern: str) -> str | None:
     """Return what to write for an address pattern that can never match, or None if it can match."""
     if _network(pattern) or _is_host_name(pattern) or fnmatchcase(UNIX_PEER, pattern):
         return None
-    if len(pattern.split()) > 1:
+    if re.search(r"[\s;]", pattern):
         return "separate addresses with commas"
     if "/" in pattern:
         return "write a valid network, such as 10.0.0.0/8"

@@ -83,6 +83,23 @@ def test_any_notation_of_an_address_matches(address: str, pattern: str) -> None:
     assert matches(address, [pattern])
 
 
+@pytest.mark.parametrize(
+    ("address", "pattern", "is_match"),
+    [
+        ("2001:db8::1", "2001:db8:0:0:*", True),
+        ("2001:db8::1", "2001:db8:0:*", True),
+        ("2001:db8:0:0:1::", "2001:db8::*", True),
+        ("fe80::1%eth0", "fe80:0:*%eth0", True),
+        ("::ffff:10.0.0.1", "10.0.0.*", True),
+        ("2001:db8:0:1::1", "2001:db8:0:0:*", False),
+        ("2001:db8:0:1::1", "2001:db8::*", False),
+        ("fe80::1%eth1", "fe80:0:*%eth0", False),
+    ],
+)
+def test_wildcard_matches_any_spelling_of_an_ipv6_address(address: str, pattern: str, is_match: bool) -> None:
+    assert matches(address, [pattern]) is is_match
+
+
 def test_repr_of_rules_has_no_password() -> None:
     assert "hunter2" not in repr(rules(passwords={"anna": "hunter2"}))
 
@@ -123,6 +140,7 @@ def check_output(tmp_path: Path, capsys: pytest.CaptureFixture[str], *options: s
         ("auth.addr.brick.reject 127.0.0.0/33", "write a valid network"),
         ('auth.addr.brick.reject "192.0.2.1 127.0.0.1"', "separate addresses with commas"),
         ('auth.addr.brick.reject "10.*,!10.0.0.1 127.0.0.1"', "separate addresses with commas"),
+        ("auth.addr.brick.reject 192.0.2.1;127.0.0.1", "separate addresses with commas"),
         ("auth.addr.brick.reject 127.0.0.256", "write an address"),
         ("auth.addr.brick.reject 127.0.0", "write an address"),
         ("auth.addr.brick.reject 127.0.0.1-9", "write an address"),
