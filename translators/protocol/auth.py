@@ -29,6 +29,7 @@ from volgraph.graph.host import IS_WINDOWS
 from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.options import unless
 from volgraph.graph.status import Remedy, refusal
+lazy from volgraph.graph.net.tls import limit_depth
 
 log = get_logger()
 
@@ -318,7 +319,7 @@ UNUSED = (
 )
 """The GlusterFS options that both clients and servers ignore. Most tune sockets, other transports or OpenSSL.
 
-List no option that restricts access, such as `ssl-cert-depth` or `rpc-auth.addr.*.reject`: a spec with one must fail.
+List no option that restricts access, such as `ssl-crl-path` or `rpc-auth.addr.*.reject`: a spec with one must fail.
 """
 UNLESS_TLS = unless("transport.socket.ssl-enabled is on", lambda node: node.ssl_enabled)
 CLEARTEXT_PASSWORD = "the password is sent unencrypted: turn on transport.socket.ssl-enabled"
@@ -352,7 +353,13 @@ def missing_files(own_cert: str, private_key: str, ca_list: str) -> list[str]:
 
 
 def tls_context(
-    server: bool, own_cert: str, private_key: str, ca_list: str, ciphers: str | None = None, check_host: bool = True
+    server: bool,
+    own_cert: str,
+    private_key: str,
+    ca_list: str,
+    ciphers: str | None = None,
+    check_host: bool = True,
+    depth: int | None = None,
 ) -> ssl.SSLContext:
     """Build the TLS context for a client or server. Raise an `OSError` that names any unusable file."""
     for option, path in (("ssl-own-cert", own_cert), ("ssl-private-key", private_key), ("ssl-ca-list", ca_list)):
@@ -363,6 +370,8 @@ def tls_context(
     context.options |= ssl.OP_NO_RENEGOTIATION
     context.check_hostname = check_host and not server
     context.verify_mode = ssl.CERT_REQUIRED
+    if depth is not None:
+        limit_depth(context, depth)
     try:
         context.load_verify_locations(ca_list)
     except (OSError, ssl.SSLError) as error:

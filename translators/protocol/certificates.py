@@ -115,9 +115,16 @@ class TlsFiles(SecretFile[LoadedTls]):
     """A certificate, its key and the trusted authorities, which are only ever loaded together."""
 
     def __init__(
-        self, server: bool, own_cert: str, private_key: str, ca_list: str, ciphers: str | None, check_host: bool = True
+        self,
+        server: bool,
+        own_cert: str,
+        private_key: str,
+        ca_list: str,
+        ciphers: str | None,
+        check_host: bool = True,
+        depth: int | None = None,
     ) -> None:
-        load = partial(tls_context, server, own_cert, private_key, ca_list, ciphers, check_host)
+        load = partial(tls_context, server, own_cert, private_key, ca_list, ciphers, check_host, depth)
         super().__init__(private_key, partial(self._load, load), rotates=True)
         self.paths = (own_cert, private_key, ca_list)
 

@@ -51,6 +51,14 @@ class Authority:
         )
         return self.options(name)
 
+    def intermediate(self, name: str) -> Authority:
+        """Return an authority in the same directory whose certificate this one has signed."""
+        below = Authority(self.directory, name)
+        signing = ("-CA", f"{self.name}.pem", "-CAkey", f"{self.name}.key", "-CAcreateserial")
+        self._run("x509", "-in", f"{name}.pem", *signing, "-out", f"{name}.signed")
+        (self.directory / f"{name}.signed").replace(self.directory / f"{name}.pem")
+        return below
+
     def options(self, name: str) -> dict[str, str]:
         files = {"own-cert": f"{name}.pem", "private-key": f"{name}.key", "ca-list": f"{self.name}.pem"}
         return {"enabled": "on", **{key: str(self.directory / file) for key, file in files.items()}}

@@ -170,6 +170,30 @@ async def test_both_sides_reject_certificate_of_unknown_authority(
     assert "may not attach: TLS: the peer's certificate was rejected: unable to get local issuer" in caplog.text
 
 
+@pytest.fixture(scope="module")
+def indirect(authority: Authority) -> dict[str, str]:
+    """The options of a peer whose certificate has one intermediate authority."""
+    options = authority.intermediate("middle").issue("indirect", HERE)
+    with open(options["own-cert"], "a") as chain:
+        chain.write(Path(options["ca-list"]).read_text())
+    return {**options, "ca-list": authority.options("server")["ca-list"]}
+
+
+async def test_cert_depth_limits_the_chain_of_a_client(authority: Authority, indirect, caplog) -> None:
+    async with serving(authority.options("server"), ssl_cert_depth=0) as server:
+        await reason(client(server, indirect))
+        assert "exceeds ssl-cert-depth 0" in caplog.text
+        async with volgraph.open(client(server, authority.options("client"))) as volume:
+            await volume.mkdir("/d")
+
+
+async def test_cert_depth_limits_the_chain_of_a_server(indirect) -> None:
+    async with serving(indirect, ssl_cert_depth=1) as server:
+        assert "exceeds ssl-cert-depth 0" in await reason(client(server, indirect, ssl_cert_depth=0))
+        async with volgraph.open(client(server, indirect, ssl_cert_depth=1)) as volume:
+            await volume.mkdir("/d")
+
+
 async def test_ssl_allow_admits_only_listed_certificate_names(authority: Authority) -> None:
     authority.issue("anna")
     async with serving(authority.options("server"), auth={}, ssl_allow={"brick": "anna"}) as server:

@@ -156,7 +156,7 @@ def check_output(tmp_path: Path, capsys: pytest.CaptureFixture[str], *options: s
         ("auth.login.brick.password hunter2", "no client needs a password"),
         ('auth.login.anna.password ""', "is empty"),
         ("rpc-auth.addr.brick.reject 127.0.0.1", "unknown option"),
-        ("transport.socket.ssl-cert-depth 1", "unknown option"),
+        ("transport.socket.ssl-crl-path /crl", "unknown option"),
     ],
 )
 def test_restriction_that_cannot_be_applied_is_error_at_its_line(
