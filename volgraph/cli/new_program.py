@@ -13,7 +13,9 @@ readme = "README.md"
 requires-python = ">=3.15"
 
 [project.optional-dependencies]
-test = ["pytest>=9", "volgraph"]
+# volgraph is not on PyPI, so its bare name could fetch another project. Install it first, or name its source:
+#   "volgraph @ git+https://HOST/volgraph.git@COMMIT"
+test = ["pytest>=9"]
 
 [tool.setuptools]
 py-modules = ["{module}"]

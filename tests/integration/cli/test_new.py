@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+import tomllib
 from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
@@ -62,6 +63,19 @@ def test_generated_readme_lists_every_file(
     text = (package / "README.md").read_text()
 
     assert [name for name in os.listdir(package) if name != "README.md" and f"`{name}`" not in text] == []
+
+
+@pytest.mark.parametrize("options", [[], ["--program"]])
+def test_generated_package_does_not_ask_pypi_for_volgraph(
+    options: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    main(["new", *options, "a1"])
+    (path,) = tmp_path.glob("*/pyproject.toml")
+    project = tomllib.loads(path.read_text())["project"]
+    required = [*project.get("dependencies", ()), *project["optional-dependencies"]["test"]]
+
+    assert [each for each in required if each.startswith("volgraph")] == []
 
 
 @pytest.mark.parametrize("name", ["", "A", "1a", "a_b", "-a", "a-", "a--b", "../a", "a/b", "a b", "é", "a" * 61])
