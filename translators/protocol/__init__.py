@@ -16,7 +16,7 @@ To manage a node, use the protocols `Remote` and `Listening` of `volgraph.graph.
 """
 
 lazy from .client.client import Client
-lazy from .client.connection import Calls, found_no_server, never_ran
+lazy from .client.connection import Calls, found_no_server, never_ran, parse_endpoints
 lazy from .client.fds import ONE_TIME_FLAGS, REOPENING
 lazy from .client.handshake import fetch_spec, reason_of
 lazy from .server.server import Server
@@ -41,6 +41,7 @@ __all__ = [
     "found_no_server",
     "never_ran",
     "old_text",
+    "parse_endpoints",
     "reason_of",
     "refuse_local_types",
 ]

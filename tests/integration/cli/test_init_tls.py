@@ -164,6 +164,21 @@ def test_renew_changes_nothing_if_a_file_is_foreign_damaged_or_missing(name):
         assert (command("renew", "m.authority").returncode, snapshot()) == (1, before)
 
 
+@pytest.mark.parametrize("moved", [["m.b.tls"], ["m.b.tls", "m.b.vol"], ["m.b.tls", "m.vol"]], ids=" ".join)
+def test_renew_leaves_out_no_server_that_a_spec_names(moved):
+    succeeds("init", "m.vol", A, B)
+    os.mkdir("away")
+    for name in moved:
+        shutil.move(name, "away")
+    before = snapshot()
+    done = command("renew", "m.authority")
+
+    assert (done.returncode, snapshot()) == (1, before)
+    assert "copy the server's .tls directory here" in done.stderr
+    shutil.move("away/m.b.tls", ".")
+    assert succeeds("renew", "m.authority").count("scp -rp") == 2
+
+
 @pytest.mark.parametrize(
     ("words", "status"),
     [("away/m.authority", 1), ("m.vol", 1), ("m.authority --shrink a", 2), ("m.authority --add d", 2)],
