@@ -26,7 +26,8 @@ type Text = str | Template
 
 _LABEL = re.compile(r"[^\s=:]*")  # a value may follow a key without a proper separator
 _SEPARATOR = re.compile(r"""["']?[ \t]*[:=]?[ \t]*""")
-_CREDENTIALS = r"(?<=://)(?=[^@]{0,500}@)|(?<=\?)(?=[\w-]{1,50}=)"  # the start of a URL's user or query
+# The start of a URL's user, of the password in `user:password@host`, or of a query.
+_CREDENTIALS = r"(?<=://)(?=[^@]{0,500}@)|(?<=:)(?=[^\s@/]{1,500}@)|(?<=\?)(?=[\w-]{1,50}=)"
 _VOLFILE_VALUE_END = re.compile(rf"\s(?:#|option\b)|{_CREDENTIALS}|$")
 _YAML_VALUE_END = re.compile(rf"""\s#|[\s,{{]["']?[\w.-]+["']?[:=]|{_CREDENTIALS}|$""")
 _BLANK = re.compile(r"\s|$")

@@ -89,6 +89,7 @@ FOLLOW = "volume a\n type storage/memory\nend-volume\nvolume b\n type features/f
         (POSIX.format('option directory "/srv'), ['close it: "/srv"']),
         (POSIX.format("option directory /srv/disk-${n}"), ["--set n=VALUE"]),
         (POSIX.format("option directory `pwd`"), ["option directory `pwd`\n"]),
+        (CLIENT.replace("127.0.0.1", "anna:Xy7@srv1").format(""), ["option remote-host anna:***\n"]),
         (FOLLOW.format("option url s3://key:Xy7@bucket/a"), ["option url s3://***\n", "without credentials"]),
         (FOLLOW.format("option url s3://key:Xy7 Xy7@bucket/a"), ["option url s3://***\n"]),
         (FOLLOW.format("option url az://container/a?sig=Xy7"), ["option url az://container/a?***\n"]),
