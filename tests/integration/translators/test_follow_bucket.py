@@ -461,6 +461,18 @@ async def test_foreign_key_that_prevents_a_listing_is_named_and_allows_a_restore
         await send(volume, {})
 
 
+@pytest.mark.parametrize("key", ["home/.volgraph//x", "home/.volgraph/meta/a//b"])
+async def test_foreign_key_in_the_reserved_directory_is_named_by_a_restore(s3, key):
+    async with opened(s3) as volume:
+        await send(volume, {"/f": b"data"})
+    s3.store(key, b"foreign")
+
+    with pytest.raises(OSError, match=f'"{key}".*delete or rename it'):
+        await restored(s3)
+    del s3.objects[key]
+    assert await restored(s3)
+
+
 async def test_target_that_cannot_be_listed_is_not_taken_over(s3):
     async with opened(s3) as volume:
         await send(volume, {"/f": b"data"})
