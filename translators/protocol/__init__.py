@@ -6,6 +6,7 @@ Modules, in reading order:
     client/           protocol/client, which sends each fop to a server
     server/           protocol/server, which executes the fops that its clients send
     payloads          sends data once for several connections to the same server
+    direct            a client and a server for simulations, which skip the encoding of most calls
     auth              access rules for attaching to a volume, and TLS configuration
     certificates      the TLS files as one secret, and warnings before they expire
     gluster_compat    translates heal-related requests for GlusterFS peers and nested mirrors
@@ -19,6 +20,7 @@ lazy from .client.client import Client
 lazy from .client.connection import Calls, found_no_server, never_ran, parse_endpoints
 lazy from .client.fds import ONE_TIME_FLAGS, REOPENING
 lazy from .client.handshake import fetch_spec, reason_of
+lazy from .direct import DirectClient, DirectServer
 lazy from .server.server import Server
 lazy from .server.session import Session
 lazy from .spec_watch import SpecWatch, add_watch, refuse_local_types
@@ -32,6 +34,8 @@ __all__ = [
     "CallHeader",
     "Calls",
     "Client",
+    "DirectClient",
+    "DirectServer",
     "Reader",
     "Server",
     "Session",

@@ -240,6 +240,14 @@ class Procedure:
             values.append(f"payload(reader, v{names.index('data.size')})")
         return function("decode_request(reader)", [*lines, f"return [{', '.join(values)}]"], scope)
 
+    @cached_property
+    def request_values(self) -> Callable[[Sequence[Any], Number, Xdata | None], Values]:
+        """A function that returns what `decode_request` would make of the result of `encode_request`."""
+        values = [*(_request_value(path, self._parameters) for path in self._request.names[:-1]), "xdata"]
+        if self.data_at is not None:
+            values.append(f"bytes(args[{self.data_at}])")
+        return function("request_values(args, number, xdata)", [f"return [{', '.join(values)}]"], {})
+
     def xdata(self, values: Values) -> Xdata | None:
         found: Xdata | None = values[-1 if self.data_at is None else -2]
         return found
