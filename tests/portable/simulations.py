@@ -1,4 +1,4 @@
-"""Run the kit's simulations, and print as JSON what must be equal on every system. The argument counts the scenes."""
+"""Run the kit's simulations, and print as JSON what must be equal on every system. The argument is `examples`."""
 
 import json
 import sys
@@ -22,8 +22,8 @@ def scenes(examples, build):
 
     def recorded(*args):
         finished = testing.run(*args)
-        calls = [attrs.asdict(each) for each in finished.value.done]
-        played.append({"calls": calls, "disks": finished.value.disks, "trace": finished.trace})
+        scene, _ = finished.value
+        played.append({"calls": [*map(attrs.asdict, scene.done)], "disks": scene.disks, "trace": finished.trace})
         return finished
 
     consistency.run = recorded

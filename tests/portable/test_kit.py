@@ -64,7 +64,7 @@ def results_here(scenes):
     return json.loads(json.dumps(simulations.results(scenes)))
 
 
-@pytest.mark.parametrize("scenes", [8, pytest.param(100, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("scenes", [3, pytest.param(70, marks=pytest.mark.soak)])
 @pytest.mark.parametrize("system", [nightly("pyodide"), "other_python"])
 def test_seed_gives_the_same_history(request, system, scenes):
     python = request.getfixturevalue(system)

@@ -1,4 +1,4 @@
-"""The benchmark of `check_replicator`: which planted bugs it finds in four replicators, and in what time.
+"""The benchmark of `check_replicator`: which planted bugs it finds in five replicators, and in what time.
 
     python -m tests.proofs.replicators                  # every bug, and the correct versions with five seeds
     python -m tests.proofs.replicators merkle --seed 7 --correct 0
@@ -19,7 +19,7 @@ from unittest import mock
 
 import hypothesis
 
-from tests.proofs import chain, merkle, merkle_bugs, paged, paged_bugs, quorum_bugs
+from tests.proofs import chain, logged, merkle, merkle_bugs, paged, paged_bugs, quorum_bugs
 from tests.proofs.mutants.strict import STRICT, without_assertions
 from volgraph import testing
 from volgraph.testing import machine
@@ -46,9 +46,10 @@ REPLICATORS = {
     "chain": Replicator(chain_with(chain.Transaction), {bug.__name__: chain_with(bug) for bug in chain.BUGS}),
     "merkle": Replicator(merkle.factory, merkle_bugs.BUGS),
     "paged": Replicator(paged.factory, paged_bugs.BUGS),
+    "logged": Replicator(logged.factory, logged.BUGS),
     "strict": Replicator(recommended, dict.fromkeys(PATCHES, recommended)),
 }
-USUAL = ("quorum", "chain", "merkle", "paged")
+USUAL = ("quorum", "chain", "merkle", "paged", "logged")
 MISSED = {
     *("repair-keeps-epoch", "dedup-skips-sync", "repeated-chunks-collapse"),
     *("replay-by-comparison", "unbuffered-resync", "one-sided-bitmap"),
@@ -109,7 +110,7 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=0, help="the seed for the bugs, and the first for the correct ones")
     parser.add_argument("--correct", type=int, default=5, metavar="SEEDS", help="the runs of each correct version")
     parser.add_argument("--no-bugs", action="store_true", help="run only the correct versions")
-    parser.add_argument("--examples", type=int, help="the number of scenes, if not the default")
+    parser.add_argument("--examples", type=int, help="the size of the search, if not the default")
     parser.add_argument("--jobs", type=int, help="the number of processes")
     args = parser.parse_args()
     if unknown := set(args.replicators) - REPLICATORS.keys():

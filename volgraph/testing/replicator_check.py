@@ -21,7 +21,7 @@ from .translator import TranslatorStats
 STAGES = ("consistency", "stack", "faults", "heal-faults")
 HOST_FAULTS = ("failed-fop", "failed-sync")
 STACK_SHARE = 0.25
-"""The random runs of `check_stack` for each scene."""
+"""The random runs of `check_stack` for each example."""
 OF_THE_STACK = (*AFR_INVARIANTS, "heal-converges")
 """The invariants that are left out for the kind of replicator, and so in every stage."""
 NEEDS_TRANSLATOR = "it needs a translator without store=..."
@@ -49,7 +49,7 @@ def check_replicator(
 
     - `factory`, `store`, `copies` and `clients` are as for `check_consistency`. A store gets only that check.
     - `tolerates_loss` states that every key can be read after any one disk is destroyed. Pass False if not.
-    - `examples` is the number of scenes, and scales the other random cases.
+    - `examples` is as for `check_consistency`, and scales the other random cases.
     """
     __tracebackhide__ = True
     if tolerates_loss and copies == 1:
@@ -65,8 +65,6 @@ def check_replicator(
         stages, search = (replayed,), search._replace(replay=case)
     elif store is not None:
         left_out = dict.fromkeys(STAGES[1:], NEEDS_TRANSLATOR)
-    if tolerates_loss and not search.replay and search.examples < 2 * copies:
-        left_out["consistency/destroyed"] = f"to destroy each disk, it needs examples={2 * copies}"
     for stage in stages:
         try:
             with _options.nested():
@@ -81,6 +79,8 @@ def check_replicator(
         passed[stage] = _summary(result)
         left_out |= _left_out(stage, result)
         if isinstance(result, ConsistencyStats) and not search.replay:
+            if tolerates_loss and result._struck[DESTROYED] < copies:
+                left_out["consistency/destroyed"] = "too few scenes have destroyed a disk: pass more examples"
             for sentence in result._never_succeeded():
                 warnings.warn(sentence, stacklevel=2)
     return TranslatorStats(passed, left_out)

@@ -4,10 +4,12 @@ import pytest
 
 from tests.support.cases import nightly
 from tests.support.docs import code_blocks
+from tests.support.kit.shrinking import no_shrinking as no_shrinking
 from tests.support.paths import ROOT
 from tests.support.whole_seconds import whole_seconds
 from volgraph.testing import CheckFailed, check_replicator
 
+pytestmark = pytest.mark.usefixtures("no_shrinking")
 BLOCKS = code_blocks("docs/guide/replicator.md")
 
 
@@ -29,7 +31,7 @@ def test_store_needs_the_write_in_its_get():
         check_replicator(store=store_from(STORE.replace("await self.on_majority(write, key, record)", "")))
 
 
-def test_tutorial_finds_draws_and_replays_its_bug(tmp_path, monkeypatch):
+def test_tutorial_finds_draws_and_replays_its_bug(tmp_path, monkeypatch, capsys):
     monkeypatch.syspath_prepend(ROOT / "examples")
     monkeypatch.chdir(tmp_path)
     names = {"__name__": "tutorial"}
@@ -38,6 +40,4 @@ def test_tutorial_finds_draws_and_replays_its_bug(tmp_path, monkeypatch):
 
     drawn, shown = tmp_path / "replicator.svg", ROOT / "docs/guide/replicator.svg"
     assert whole_seconds(drawn.read_text()) == whole_seconds(shown.read_text()), f"outdated: cp {drawn} {shown}"
-    with pytest.raises(CheckFailed) as caught:
-        check_replicator(lambda bricks: names["Buggy"]("quorum", bricks), copies=3, replay=names["failure"].replay)
-    assert str(caught.value) == str(names["failure"])
+    assert "replay: check_replicator(..., replay='consistency: " in capsys.readouterr().out

@@ -13,10 +13,12 @@ def test_replication_examples_print_the_documented_timelines(capsys):
     names = {"__name__": "page"}
     exec(SEARCH, names)
     replay = "testing." + FAILURE.rpartition("replay: ")[2].replace("...", "pair", 1)
-    for program in (PAIR, replay):
-        with pytest.raises(CheckFailed) as caught:
-            exec(program, names)
-        assert whole_seconds(f"{caught.value}\n") == whole_seconds(FAILURE)
+    with pytest.raises(CheckFailed, match="violation: ") as caught:
+        exec(PAIR, names)
+    assert len(caught.value.replay.split(";")) < 10
+    with pytest.raises(CheckFailed) as caught:
+        exec(replay, names)
+    assert whole_seconds(f"{caught.value}\n") == whole_seconds(FAILURE)
 
     capsys.readouterr()
     exec(SCENE, names)

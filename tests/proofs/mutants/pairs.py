@@ -1,4 +1,4 @@
-"""Planted bugs in the tie-breaker of a strict pair. A fixed scene of `check_consistency` finds each."""
+"""Planted bugs in the tie-breaker of a strict pair. A scene shows each."""
 
 from contextlib import AbstractContextManager
 from functools import partial
@@ -7,15 +7,34 @@ from unittest import mock
 from tests.proofs.mutants.detectors import Mutant
 from tests.proofs.mutants.strict import returning
 from volgraph.graph.runtime.tickets import MemoryTickets
-from volgraph.testing.simulation.consistency import Subject, failover_scenes
-from volgraph.testing.simulation.scene import read
+from volgraph.testing.simulation.consistency import Subject
+from volgraph.testing.simulation.scene import UNLINKED, read
 from volgraph.translators import Afr
 from volgraph.translators.cluster.afr.strict.tiebreaker import TicketTiebreaker
 
 
+def failover_scenes(first: str, second: str) -> dict[str, str]:
+    """Return the scenes, by name, in which `second` misses a change of a pair, and is then the only replica left.
+
+    The writer stays until the end, because a strict pair has its ticket on the host of a running client.
+    """
+    reads = "{0} two get x; {0} one get x"
+    missed = f"0 one put x; 1 {second} dies; 2 one put x"
+    unhealed = f"{missed}; 3 {first} fails readdir; 3 {second} back"
+    key = f"{UNLINKED}x"
+    removed = f"0 one put {key}; 1 {second} fails writev; 2 one put {key}; 3 {second} well"
+    return {
+        "stale-returns-alone": f"{missed}; 3 {first} dies; 3 {second} back; {reads.format(10)}",
+        # Both replicas are online for a while, but no healer can list what is pending.
+        "unhealed-is-left": f"{unhealed}; 12 {first} dies; {reads.format(15)}",
+        # The pair is in sync again before the second failover, but no heal reaches a file without a name.
+        "removed-file-stays-open": f"{removed}; 15 {first} dies; 20 one get {key}",
+    }
+
+
 def play(name: str, disks: str = "ab"):
     """Play a failover scene on a plain pair. The second disk is the stale one."""
-    scene = read(failover_scenes(*disks, reader="two")[name], copies=2)
+    scene = read(failover_scenes(*disks)[name], copies=2)
     return Subject.of(partial(Afr, "mirror"), None, copies=2, clients=2, host_faults=()).play(scene)
 
 

@@ -23,14 +23,14 @@ def majority(one_suffices=""):
     return lambda disks: Majority("majority", disks, one_suffices=one_suffices)
 
 
-@pytest.mark.parametrize("fop", ["writev", "fsync"])
-def test_default_check_finds_fop_acknowledged_by_one_replica(fop, monkeypatch):
-    monkeypatch.setattr("volgraph.testing.simulation.consistency.PLAYS_MAX", 0)
-    with pytest.raises(CheckFailed) as caught:
-        check_consistency(majority(fop), copies=3)
+@pytest.mark.parametrize(("fop", "then"), [("writev", "well"), ("fsync", "well; 3 {0} power; 4 {0} back")])
+def test_failed_fop_exposes_replicator_that_accepts_one_replica(fop, then):
+    faults = "; ".join(f"1 {{0}} fails {fop}; 3 {{0}} {then}".format(disk) for disk in "bc")
+    scene = f"0 one put x; 2 one put x; 3 a dies; {faults}; 15 two get x"
 
-    assert f"fails {fop}" in caught.value.replay
-    assert check_consistency(majority(), copies=3, replay=caught.value.replay).errors == {"EIO": 1}
+    with pytest.raises(CheckFailed):
+        check_consistency(majority(fop), copies=3, replay=scene)
+    assert check_consistency(majority(), copies=3, replay=scene).errors == {"EIO": 1}
 
 
 def test_clock_jump_exposes_replicator_that_orders_by_mtime():

@@ -3,7 +3,6 @@
 import errno
 import re
 from functools import partial
-from itertools import islice
 from xml.etree import ElementTree
 
 import attrs
@@ -13,11 +12,9 @@ from tests.support.kit.shrinking import no_shrinking as no_shrinking
 from tests.support.rules import blame_mirror
 from tests.support.simulation.quorum import Quorum
 from volgraph import Translator
-from volgraph.graph import FOPS
 from volgraph.testing import CheckFailed, check_consistency
-from volgraph.testing.simulation.consistency import Subject, perform
-from volgraph.testing.simulation.random_scenes import Observed, random_scenes
-from volgraph.testing.simulation.scene import OPERATIONS, PARTIAL_LOSSES, TRIGGERED, read, text_of
+from volgraph.testing.simulation.consistency import perform
+from volgraph.testing.simulation.scene import PARTIAL_LOSSES, read
 from volgraph.testing.simulation.stores import Files
 from volgraph.translators import Afr
 
@@ -128,6 +125,12 @@ def test_partial_power_loss_keeps_some_unsynced_data(kept):
     assert {story.played.done[-1].seen for story in stories} - {"x1"}
 
 
+def test_call_that_fails_after_its_effect_keeps_its_connection():
+    scene = "0 one put x; 1 a sick after writev; 2 one put x; 2.5 one get x"
+
+    assert outcomes(scene)[1:3] == ["put x2: ENOTCONN", "get x: x2"]
+
+
 def test_retry_repeats_only_a_failed_operation_with_its_value():
     scene = "0 a sick before writev; 1 one put x; 2 one retries; 3 one retries; 4 a sick; 5 one append y; 6 one retries"
 
@@ -185,7 +188,8 @@ def test_timeline_shows_new_operations_and_only_the_faults_that_struck():
         ("0 one get x 5K", "name one key"),
         ("0 one put /x", "such as x or d/x"),
         ("0 a power half", "prefix, subset, torn or sizes"),
-        ("0 a sick after writev", "only power, dies, loses or silent can strike after a call"),
+        ("0 a short after writev", "only power, dies, loses, sick or silent can strike after a call"),
+        ("0 a sick after inodelk", "only a change or a sync can fail after its effect"),
         ("0 a power before", "name one fop"),
         ("0 a power before write", "name one fop"),
         ("0 a power before writev 0", "name one fop"),
@@ -205,22 +209,6 @@ def test_key_may_be_called_like_a_trigger():
     assert outcomes("0 one put before; 1 one get after")[:2] == ["put before1: ok", "get after: nothing"]
 
 
-def test_random_scenes_use_the_whole_vocabulary_and_replay_from_their_text():
-    subject, observed = Subject.of(recommended, None, 3, 2, ["failed-fop", "failed-sync"]), Observed()
-    played = subject.play(read("0 one put x; 1 one replace x; 2 one get x; 3 one remove x", 3)).played
-    observed.add(played)
-
-    scenes = list(islice(random_scenes(0, subject.cast, observed), 300))
-
-    lines = [line for scene in scenes for line in scene]
-    waiting = {(line.trigger.when, line.does) for line in lines if line.trigger}
-    assert waiting == {(when, does) for when, faults in TRIGGERED.items() for does in faults}
-    assert {line.trigger.fop for line in lines if line.trigger} == set(played.fops) < set(FOPS)
-    assert {line.does for line in lines} >= {*OPERATIONS, "retries", "short", "destroyed"}
-    assert {line.what for line in lines if line.does == "power"} == {"", *PARTIAL_LOSSES}
-    assert all(read(text_of(scene), 3) == scene for scene in scenes)
-
-
 class Removes(Quorum):
     async def remove(self, key):
         await self.put(key, b"")
@@ -238,8 +226,8 @@ class RemovesFromReachableDisks(Quorum):
 
 
 def test_store_gets_removals_only_if_it_has_the_method():
-    assert "remove" in str(check_consistency(store=lambda disks: Removes(disks), copies=3, examples=2))
-    assert "remove" not in str(check_consistency(store=Quorum, copies=3, examples=2))
+    assert "remove" in str(check_consistency(store=lambda disks: Removes(disks), copies=3, examples=1))
+    assert "remove" not in str(check_consistency(store=Quorum, copies=3, examples=1))
     with pytest.raises(ValueError, match="the store cannot 'remove'"):
         check_consistency(store=Quorum, copies=3, replay="0 one remove x")
 

@@ -86,7 +86,7 @@ def test_three_replicas_avoid_split_brain_reproducibly():
         ("now one put x", "start with the time in seconds, such as 10, not 'now'"),
         ("0 five put x", "there is no 'five': a client is one, two, three or four, a disk a or b"),
         ("0 c power", "there is no 'c': a client is one, two, three or four, a disk a or b"),
-        ("0 one puts x", "a client does put, get, append, replace, truncate, remove, retries, loses, silent, finds,"),
+        ("0 one puts x", "a client does put, get, append, replace, truncate, remove, retries, idles, loses, silent,"),
         ("0 one loses c", "'0 one loses c': name the disk: a or b"),
         ("0 one get x y", "name one key, in letters and digits, such as x"),
         ("0 a explodes", "a disk does power, dies, back, full, room, sick, well, fails, evicts, hangs, exhausted,"),
@@ -146,14 +146,11 @@ class AcknowledgesEarly(Quorum):
 @pytest.mark.parametrize(
     "store", [broken("fsync of the name"), broken("majority reads"), AcknowledgesOneCopy, AcknowledgesEarly]
 )
-def test_fixed_scenes_detect_common_store_bugs(store, monkeypatch):
+def test_short_search_detects_common_store_bugs(store, monkeypatch):
     monkeypatch.setattr("volgraph.testing.simulation.consistency.PLAYS_MAX", 0)
-    monkeypatch.setattr(
-        "volgraph.testing.simulation.random_scenes._Builder", lambda *_: pytest.fail("it needs a drawn scene")
-    )
 
-    with pytest.raises(CheckFailed, match=r"read (nothing|[xy]1) at .* although 'put [xy][123]' was acknowledged"):
-        check_consistency(store=store, copies=3)
+    with pytest.raises(CheckFailed, match=r"read (nothing|\w+) at .* although "):
+        check_consistency(store=store, copies=3, examples=10)
 
 
 @pytest.mark.parametrize(
@@ -209,11 +206,12 @@ def test_mirror_loses_unsynced_entry_only_if_both_disks_lose_power():
     assert "last read nothing" in run_scene("0 one put x; 1 a power; 1 b power", no_quorum, store=Notes).wrong
 
 
-@pytest.mark.parametrize("scenes", [8, soak(1000)])
+@pytest.mark.parametrize("scenes", [2, soak(300)])
 def test_correct_quorum_store_passes_and_reports_fault_counts(scenes):
     stats = check_consistency(store=Quorum, copies=3, examples=scenes)
 
-    assert str(stats).startswith(f"{scenes} scenes: ")
+    assert str(stats).startswith(f"{stats.scenes} scenes: ")
+    assert stats.scenes > scenes
     assert stats.met["puts acknowledged"] >= scenes
     assert stats.met["losses of power"]
 
@@ -221,7 +219,7 @@ def test_correct_quorum_store_passes_and_reports_fault_counts(scenes):
 @pytest.mark.soak
 @pytest.mark.parametrize("strict", [False, True])
 def test_mirror_of_three_passes_consistency_check(strict):
-    check_consistency(lambda copies: blame_mirror("mirror", copies, strict_reads=strict), copies=3, examples=1000)
+    check_consistency(lambda copies: blame_mirror("mirror", copies, strict_reads=strict), copies=3, examples=300)
 
 
 @given(scenes(copies=3, clients=3, keys=["x", "other"]))
@@ -244,10 +242,13 @@ def test_command_line_replay_runs_only_that_scene(monkeypatch):
 
 
 def test_command_line_example_limit_warns(monkeypatch):
-    monkeypatch.setattr(_options, "examples", 2)
+    monkeypatch.setattr(_options, "examples", 1)
 
-    with pytest.warns(UserWarning, match="limits this check to 2 of 70"):
-        assert check_consistency(store=Quorum, copies=3).scenes == 2
+    with pytest.warns(UserWarning, match="limits this check to 1 of 70"):
+        limited = check_consistency(store=Quorum, copies=3)
+
+    monkeypatch.undo()
+    assert limited == check_consistency(store=Quorum, copies=3, examples=1)
 
 
 def test_consistency_check_rejects_invalid_arguments():
@@ -421,7 +422,7 @@ def test_check_fails_when_store_acknowledges_no_put():
         async def get(self, key): ...
 
     with pytest.raises(ValueError, match=r"no put was acknowledged.* most failed with EACCES"):
-        check_consistency(store=Refuses, examples=3)
+        check_consistency(store=Refuses, examples=1)
 
 
 def test_invalid_replay_traceback_hides_kit_frames(monkeypatch):

@@ -39,7 +39,7 @@ def test_replicator_with_one_copy_fails_unless_it_tolerates_no_loss():
     with pytest.raises(CheckFailed, match="pass tolerates_loss=False") as caught:
         check_replicator(partial(OneCopy, "top"))
 
-    assert caught.value.replay == "consistency: 0 one put z; 1 a destroyed"
+    assert caught.value.replay == "consistency: 0 one put x; 1 a destroyed"
     assert "DESTROYED" in caught.value.svg()
     with pytest.raises(CheckFailed):
         check_replicator(partial(OneCopy, "top"), replay=f"{caught.value.replay}; 5 one get z")

@@ -1,8 +1,6 @@
-"""The checks pass a strict pair, and have the scenes that refute a broken one."""
+"""The checks pass a strict pair, and refute a broken one."""
 
-import random
 from functools import partial
-from itertools import islice
 
 import anyio
 import pytest
@@ -15,28 +13,21 @@ from volgraph.graph import ROOT_LOC, Call, Flock, LockCommand, LockType
 from volgraph.testing import CheckFailed, afr, brick, check_consistency
 from volgraph.testing.runtime.loop import run
 from volgraph.testing.simulation.cluster import Cluster
-from volgraph.testing.simulation.consistency import Subject
-from volgraph.testing.simulation.random_scenes import Observed, churn_scene, random_scenes
-from volgraph.testing.simulation.scene import UNLINKED, read, text_of
+from volgraph.testing.simulation.scene import read
 from volgraph.testing.simulation.stores import Files
-from volgraph.translators import Afr, Unify
+from volgraph.translators import Afr
 from volgraph.translators.cluster.afr.strict.tiebreaker import CUSTODY_DOMAIN
 
 pytestmark = pytest.mark.usefixtures("no_shrinking")
 plain = partial(Afr, "mirror")
 PAIR = afr("mirror", brick("a"), brick("b"))
-NO_TICKET, *_ = PAIRS
-
-
-def subject(factory=plain, copies=2, clients=3):
-    return Subject.of(factory, None, copies, clients, "failed-fop")
 
 
 def outcomes(scene):
     return [*map(str, check_consistency(plain, replay=scene).story.played.done)]
 
 
-# --- fixed scenes -----------------------------------------------------------------------------------------------------
+# --- planted bugs -----------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -50,8 +41,7 @@ def test_pair_takes_the_change_and_refuses_the_stale_read(name, error):
     assert (first.acked, second.acked, stale_read.error, story.wrong) == (True, True, error, "")
 
 
-@pytest.mark.nightly
-@pytest.mark.parametrize("mutant", PAIRS, ids=lambda mutant: mutant.id)
+@pytest.mark.parametrize("mutant", nightly_except(PAIRS, ci=PAIRS[:1]), ids=lambda mutant: mutant.id)
 def test_default_search_finds_planted_bug(mutant):
     with mutant.plant(), pytest.raises(CheckFailed, match="violation: ") as caught:
         check_consistency(plain)
@@ -82,43 +72,6 @@ def test_removed_file_has_one_client_that_puts_and_gets(event):
 def test_store_has_no_removed_files():
     with pytest.raises(ValueError, match="is a removed file"):
         check_consistency(plain, store=lambda volumes: Files(volumes), replay="0 one put unlinked/x")
-
-
-# --- failures in quick turns ------------------------------------------------------------------------------------------
-
-
-def pool_of_pairs(disks):
-    names, *data = (Afr(f"pair-{at}", disks[at : at + 2]) for at in (0, 2, 4))
-    return Unify("pool", data, namespace=names, scheduler="rr")
-
-
-@pytest.mark.parametrize(
-    ("factory", "copies", "pairs"), [(plain, 2, {"ab"}), (plain, 3, set()), (pool_of_pairs, 6, {"ab", "cd", "ef"})]
-)
-@pytest.mark.parametrize("clients", [1, 3])
-def test_only_pairs_get_churn_and_it_replays_from_its_text(factory, copies, pairs, clients):
-    cast = subject(factory, copies, clients).cast
-    scenes = list(islice(random_scenes(0, cast, Observed()), 24))
-
-    assert {"".join(pair) for pair in cast.pairs} == pairs
-    assert any(line.what.startswith(UNLINKED) for scene in scenes for line in scene) == bool(pairs)
-    assert all(read(text_of(scene), copies) == scene for scene in scenes)
-
-
-@pytest.mark.parametrize("seed", nightly_except(range(12), ci=[0]))
-def test_pair_serves_and_stays_consistent_under_churn(seed):
-    story = subject().play(churn_scene(random.Random(seed), subject().cast))
-
-    assert not story.wrong
-    assert any(done.acked and done.does != "get" and done.called > 1 for done in story.played.done)
-
-
-@pytest.mark.nightly
-def test_churn_finds_a_grant_without_the_ticket():
-    scenes = (churn_scene(random.Random(seed), subject().cast) for seed in range(4))
-
-    with NO_TICKET.plant():
-        assert any(subject().play(scene).wrong for scene in scenes)
 
 
 # --- the other checks -------------------------------------------------------------------------------------------------

@@ -5,7 +5,7 @@ import pytest
 from tests.support.kit.shrinking import no_shrinking as no_shrinking
 from tests.support.rules import blame_mirror
 from volgraph.testing import CheckFailed, check_consistency
-from volgraph.testing.simulation import random_scenes, stage
+from volgraph.testing.simulation import stage
 from volgraph.translators import Afr, Unify
 
 pytestmark = pytest.mark.usefixtures("no_shrinking")
@@ -66,12 +66,6 @@ def check(build, sites, **arguments):
 
 # --- the search -------------------------------------------------------------------------------------------------------
 
-SCENES = dict.fromkeys(STRICT, 18) | {"2": 54, "3": 26, "pool-of-pairs": 22}
-"""With 18, each seed has a scene for two kinds of host fault, and the five seeds together meet every kind.
-
-Pairs need more for the same, because they have scenes of their own.
-"""
-
 
 def is_dangling_new_file(story):
     """Return whether the violation is EIO from a key of which no change was ever acknowledged."""
@@ -85,11 +79,9 @@ def is_dangling_new_file(story):
 @pytest.mark.nightly
 @pytest.mark.parametrize("name", STRICT)
 @pytest.mark.parametrize("seed", range(5))
-def test_plain_stack_has_no_anomaly_under_all_host_faults(name, seed, monkeypatch):
-    monkeypatch.setattr(random_scenes, "CHANGES_MAX", 20)  # more and shorter scenes
-
+def test_plain_stack_has_no_anomaly_under_all_host_faults(name, seed):
     try:
-        stats = check(*STRICT[name], host_faults="all", examples=SCENES[name], seed=seed)
+        stats = check(*STRICT[name], host_faults="all", examples=15, seed=seed)
     except CheckFailed as failure:
         if name.startswith("pool") and is_dangling_new_file(failure.timeline):
             pytest.xfail("a limit of cluster/unify: a new file that was placed on a disk as it failed returns EIO")

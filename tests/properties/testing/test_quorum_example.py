@@ -9,47 +9,19 @@ import volgraph
 from examples.quorum import MAX_BYTES, Quorum, Transaction
 from tests.proofs import quorum_bugs as bugs
 from tests.proofs.quorum_bugs import replicator
-from tests.support.cases import soak_except
+from tests.support.kit.shrinking import no_shrinking as no_shrinking
 from volgraph import testing
 from volgraph.testing import CheckFailed, FaultInjector
-from volgraph.testing.simulation import consistency
 from volgraph.translators import Memory, Posix
 
-LATE_BUGS = (bugs.VersionFromClock, bugs.ReusedVersion, bugs.ErrorMeansAbsent, bugs.NoLock)
-"""To save time, CI starts the search for these at the scenes that target them."""
 
-
-@pytest.fixture
-def only_fixed_scenes(monkeypatch):
-    """Skip shrinking and random scenes, so that finding a bug cannot depend on the seed."""
-    monkeypatch.setattr(consistency, "PLAYS_MAX", 0)
-    monkeypatch.setattr(consistency, "random_scenes", lambda *_: ())
-
-
-@pytest.mark.parametrize("bug", soak_except(bugs.BUGS, ci=set(bugs.BUGS) - set(LATE_BUGS)))
-def test_default_check_finds_planted_bug(bug, only_fixed_scenes):
+@pytest.mark.usefixtures("no_shrinking")
+@pytest.mark.parametrize("bug", bugs.BUGS)
+def test_default_check_finds_planted_bug(bug):
     with pytest.raises(CheckFailed) as caught:
         testing.check_consistency(replicator(bug), copies=3)
 
     assert caught.value.timeline.kind in ("lost", "back", "order", "unreadable")
-
-
-@pytest.mark.parametrize("bug", LATE_BUGS)
-def test_quorum_and_race_scenes_find_planted_bug(bug, only_fixed_scenes, monkeypatch):
-    for name in ("fixed_scenes", "_failed_fop_scenes"):
-        monkeypatch.setattr(consistency, name, lambda *_: ())
-
-    with pytest.raises(CheckFailed) as caught:
-        testing.check_consistency(replicator(bug), copies=3)
-
-    assert caught.value.timeline.kind in ("lost", "order")
-
-
-@pytest.mark.nightly
-def test_correct_replicator_passes_every_fixed_scene(only_fixed_scenes):
-    stats = testing.check_consistency(replicator(), copies=3)
-
-    assert stats.met["puts acknowledged"] > stats.scenes == 28
 
 
 @pytest.mark.soak
@@ -65,7 +37,7 @@ def test_correct_replicator_passes_every_fixed_scene(only_fixed_scenes):
         {"copies": 4, "seed": 2, "clients": 3, "examples": 80},
     ],
 )
-def test_correct_replicator_passes_random_scenes(arguments):
+def test_correct_replicator_passes_the_search(arguments):
     stats = testing.check_consistency(replicator(), **arguments)
 
     assert stats.met["puts acknowledged"] > stats.scenes

@@ -1,7 +1,6 @@
 """The default searches find the bugs of a chain replicator and of a tree, and pass their correct versions."""
 
 from functools import partial
-from itertools import islice
 
 import pytest
 
@@ -11,10 +10,6 @@ from tests.support.kit.machines import machine_of
 from tests.support.kit.shrinking import no_shrinking as no_shrinking
 from tests.support.rules import blame_mirror
 from volgraph.testing import CheckFailed, check_consistency, check_stack
-from volgraph.testing.simulation.consistency import Subject
-from volgraph.testing.simulation.random_scenes import Observed, random_scenes
-from volgraph.testing.simulation.scene import read, text_of
-from volgraph.testing.simulation.stores import Files
 from volgraph.translators import Afr
 
 pytestmark = pytest.mark.usefixtures("no_shrinking")
@@ -29,10 +24,6 @@ def chain_with(transaction=chain.Transaction):
 
 def blame_over_strict(disks, **options):
     return blame_mirror("top", [Afr.recommended(f"site{at}", disks[at : at + 3]) for at in (0, 3, 6)], **options)
-
-
-def plain_tree(disks):
-    return Afr("top", [Afr(f"site{at}", disks[at : at + 2]) for at in (0, 2, 4)])
 
 
 def consistency(factory, copies=3, **arguments):
@@ -78,26 +69,6 @@ def test_search_finds_lost_write_of_blame_rules_over_strict_mirrors(strict_reads
 
     assert caught.value.timeline.kind == "unreadable"
     assert consistency(recommended, copies=9, replay=caught.value.replay)
-
-
-@pytest.mark.parametrize(
-    ("factory", "disks", "expected"),
-    [
-        (None, "abc", []),
-        (blame, "abc", []),
-        (recommended, "abc", "abc"),
-        (plain, "abc", "abc"),
-        (partial(plain, replicate="*:2"), "abc", "abc"),
-        (plain_tree, "abcdef", ["ab", "cd", "ef", *"abcdef"]),
-        (blame_over_strict, "abcdefghi", ["abc", "def", "ghi", *"abcdefghi"]),
-    ],
-)
-def test_random_scenes_destroy_one_subtree_and_only_if_strict_or_guarded(factory, disks, expected):
-    cast = Subject.of(factory, None if factory else Files, len(disks), 2, ()).cast
-    scenes = list(islice(random_scenes(0, cast, Observed()), 1000))
-
-    assert {"".join(line.who for line in scene if line.does == "destroyed") for scene in scenes} == {"", *expected}
-    assert all(read(text_of(scene), len(disks)) == scene for scene in scenes[:50])
 
 
 def test_chain_does_not_trust_a_second_sync():

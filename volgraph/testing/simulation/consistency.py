@@ -1,15 +1,16 @@
 """`check_consistency`: search for a scene in which replicated storage violates a guarantee.
 
-In a scene, clients use replicated storage while disks and connections fail. The check tries fixed and random scenes,
-and shrinks the one that fails.
+In a scene, clients use replicated storage while disks and connections fail. The check plays walks on the direct stage,
+confirms a violation over the network, and shrinks its scene.
 """
 
 import math
+import random
 import warnings
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import chain, islice, permutations, starmap
+from itertools import count, cycle, product, repeat
 
 import anyio
 import attrs
@@ -19,9 +20,11 @@ from .._common import CheckFailed, innermost_error, quiet, replay_call, shrink
 from ..runtime.loop import run
 from ..runtime.transcript import SimLivelock
 from . import timeline
-from .host_faults import IN_SCENES, HostFault, select
+from .cast import Cast, siblings_in
+from .direct import DirectStage
+from .host_faults import IN_SCENES, IN_WALKS, draw_host_scene, select
 from .outcomes import Done, Violation, is_interrupted, wrong
-from .random_scenes import Cast, Observed, random_scenes, siblings_in
+from .places import Atlas, Dice
 from .scene import (
     CLIENTS,
     DESTROYED,
@@ -34,16 +37,20 @@ from .scene import (
     WRITES,
     Line,
     disks_of,
+    key_errors,
     read,
     text_of,
 )
 from .stage import Factory, Played, Stage, seeded, validate_factory
 from .stores import Files, MakesStore
+from .walks import Walk, key_names, overlapped
 
 # --- playing one scene ------------------------------------------------------------------------------------------------
 
 STEPS_MAX = 2000, 100_000
 """The livelock limits on task steps: at one instant, and for every 20 events. Nine disks need about a quarter."""
+WORK_PER_STEP, BYTES_PER_WORK = 2, 4096
+"""The cost of a task step, and of written data, relative to that of a call to a brick."""
 NO_PAUSE = "a retry loop never pauses: wait between attempts, for example with anyio.sleep(1)"
 
 
@@ -58,6 +65,8 @@ class Story:
     wrong: str
     evidence: Sequence[Done] = ()
     """The operations that show the violation."""
+    work: int = 0
+    """What the scene has cost, in calls to bricks. Unlike CPU time, this is equal on all machines."""
 
     @property
     def fault(self) -> Exception | None:
@@ -85,188 +94,67 @@ class Story:
 
 
 def perform(
-    scene: Sequence[Line],
+    scene: Sequence[Line] | Walk,
     factory: Factory | None,
     store: MakesStore,
     copies: int,
     seed: int,
     backend: str = "asyncio",
     survives_loss: bool = False,
+    stage_type: type[Stage] = Stage,
 ) -> Story:
-    async def main() -> Played:
+    walk = scene if isinstance(scene, Walk) else None
+    lines = scene.lines if isinstance(scene, Walk) else scene
+
+    async def main() -> tuple[Played, Stage]:
         async with anyio.create_task_group() as tasks:
-            stage = Stage(copies, seed, tasks, factory, store)
+            stage = stage_type(copies, seed, tasks, factory, store)
             await stage.start()
-            played = await stage.play(scene)
+            played = await (walk.play(stage) if walk else stage.play(lines))
             await stage.stop()
-        return played
+        return played, stage
 
     at_one_instant, in_total = STEPS_MAX
     try:
         with seeded(seed), quiet():
-            played = run(main, seed, backend, at_one_instant, in_total * (1 + len(scene) // 20)).value
+            finished = run(main, seed, backend, at_one_instant, in_total * (10 if walk else 1 + len(lines) // 20))
     except Exception as raised:
         raised.__notes__.pop()  # drop the list of recent tasks, which are internal and mean nothing to the user
         error = SimLivelock(NO_PAUSE) if isinstance(raised, SimLivelock) else innermost_error(raised)
-        error.add_note(f"in the scene {text_of(scene)!r}")
+        error.add_note(f"in the scene {text_of(lines)!r}")
         raise error from None
-    destroyed = [line for line in scene if line.does == DESTROYED]
+    played, stage = finished.value
+    destroyed = [line for line in lines if line.does == DESTROYED]
     # The recovery from an interrupted operation may need every disk.
     survives = survives_loss and len(destroyed) == 1 and not is_interrupted(played.done, destroyed[0].seconds)
     violation = wrong(played.done, played.strict, played.losses, bool(destroyed), survives, played.is_guarded)
-    return Story(scene, played, *(violation or Violation("", "")))
+    work = (
+        stage.triggers.calls
+        + WORK_PER_STEP * finished.steps
+        + sum(len(each.data) for each in stage.writes) // BYTES_PER_WORK
+    )
+    return Story(lines, played, *(violation or Violation("", "")), work)
 
 
-# --- fixed scenes for well-known replication bugs ---------------------------------------------------------------------
-# Random scenes rarely find these bugs, because each needs a particular combination of faults.
-
-RACE_SCENES = 4
-RACE_KEYS = "abcdef"  # few races in each scene, to stay far below STEPS_MAX
-
-
-def fixed_scenes(copies: int, clients: int, tried: Callable[[Sequence[Line]], Story]) -> Iterator[list[Line]]:
-    """Yield the fixed scenes. `tried` plays a scene, which reveals when a put is acknowledged."""
-    disks, reader = disks_of(copies), CLIENTS[:2][:clients][-1]
-    stale_cache = f"0 one put x; 1 {reader} get x; 2 one put x; 3 {reader} get x"
-    for text in (*_without_power(disks, tried), stale_cache, *_partition_scenes(disks, reader)):
-        yield read(text, copies)
-
-
-def _without_power(disks: str, tried: Callable[[Sequence[Line]], Story]) -> Iterator[str]:
-    """Yield scenes in which all disks lose power right after a key's first or second put is acknowledged."""
-    for puts in ("0 one put x", "0 one put x; 1 one put x"):
-        *_, put = (done for done in tried(read(puts, len(disks))).played.done if done.does == "put")
-        after = math.floor(put.returned * 1000 + 1) / 1000 if put.acked else 2
-        yield f"{puts}; {_each(f'{after} {{}} power', disks)}"
-
-
-def _partition_scenes(disks: str, reader: str) -> Iterator[str]:
-    """Yield scenes in which a writer and a reader reach different disks.
-
-    Both the first and the last disk are tried, because stores often prefer one of them.
-    """
-    if len(disks) == 1:
-        return
-    first, rest = disks[: len(disks) // 2], disks[len(disks) // 2 :]
-    if reader != "one":  # split-brain
-        apart = f"{_each('1 one loses {}', rest)}; {_each('1 two loses {}', first)}"
-        yield f"0 one put x; {apart}; 2 one put x; 2 two put x"
-    for disk in (disks[0], disks[-1]):
-        others = disks.replace(disk, "")
-        read_without_it = f"4 {reader} loses {disk}; 5 {reader} get x"
-        # Only this disk accepts the put. A full disk still serves the reads that a put may start with. An empty disk
-        # has one free page even when it is "full", so y uses up that page.
-        yield f"0 one put y; {_each('1 {} full', others)}; 2 one put x; {read_without_it}"
-        yield f"{_each('0 one loses {}', others)}; 1 one put x; {_each('2 one finds {}', others)}; {read_without_it}"
-        # Only this disk misses the put.
-        yield f"0 one loses {disk}; 1 one put x; 2 one finds {disk}; 5 {reader} get x"
-
-
-def _failed_fop_scenes(copies: int, clients: int) -> Iterator[list[Line]]:
-    """Yield scenes in which only one disk writes or syncs a put, while every other fop works on all of them."""
-    disks, reader = disks_of(copies), CLIENTS[:2][:clients][-1]
-    for disk in (disks[0], disks[-1]) if copies > 1 else ():
-        for fop, then in (("writev", "3 {0} well"), ("fsync", "3 {0} well; 3 {0} power; 4 {0} back")):
-            faults = _each(f"1 {{0}} fails {fop}; {then}", disks.replace(disk, ""))
-            yield read(f"0 one put x; 2 one put x; 3 {disk} dies; {faults}; 15 {reader} get x", copies)
-
-
-def _quorum_scenes(copies: int, clients: int, kinds: Collection[HostFault]) -> Iterator[str]:
-    """Yield scenes in which replicas disagree, and a client must find out which one is current."""
-    disks, second = disks_of(copies), CLIENTS[:2][:clients][-1]
-    others, last = disks[:-1], disks[-1]
-    if copies > 1 and kinds:  # the older put has the later time, by the writer's clock and by the stale disk's
-        ahead = f"0 one clock +3600; 0 {last} clock +3600"
-        yield f"{ahead}; 1 one put x; 2 one clock 0; 2 one loses {last}; 3 one put x"
-    if copies < 3:  # one disk is not a minority
-        return
-    for fault in (f"{second} loses {{}}", "{} sick"):  # only the disk that missed the put replies
-        yield f"0 {last} dies; 1 one put x; {_each(f'4 {fault}', others)}; 5 {last} back; 15 {second} get x"
-    for fop in ("rename", "writev") if HostFault.FAILED_FOP in kinds else ():  # either may be the commit point
-        for disk in (disks[0], last):
-            faults = _each(f"1 {{0}} fails {fop}; 3 {{0}} well", disks.replace(disk, ""))
-            failed_put = f"0 one put x; {faults}; 2 one put x"  # only this disk has it
-            # If the next put reuses its version, the disks look equal, and reads alternate between the two values.
-            reads = f"5 one finds {disk}; 15 one get x; 16 one loses {disk}; 17 one get x"
-            yield f"{failed_put}; 3 one loses {disk}; 4 one put x; {reads}"
-            if disk != last:  # a read must not return it without repairing the others
-                yield f"{failed_put}; 4 {second} get x; 5 {second} loses {disk}; 6 {second} get x"
-
-
-def failover_scenes(first: str, second: str, reader: str) -> dict[str, str]:
-    """Return the scenes, by name, in which `second` misses a change of a pair, and is then the only replica left.
-
-    The writer stays until the end, because a strict pair has its ticket on the host of a running client.
-    """
-    reads = f"{{0}} {reader} get x; {{0}} one get x"
-    missed = f"0 one put x; 1 {second} dies; 2 one put x"
-    unhealed = f"{missed}; 3 {first} fails readdir; 3 {second} back"
-    key = f"{UNLINKED}x"
-    removed = f"0 one put {key}; 1 {second} fails writev; 2 one put {key}; 3 {second} well"
-    return {
-        "stale-returns-alone": f"{missed}; 3 {first} dies; 3 {second} back; {reads.format(10)}",
-        # Both replicas are online for a while, but no healer can list what is pending.
-        "unhealed-is-left": f"{unhealed}; 12 {first} dies; {reads.format(15)}",
-        # The pair is in sync again before the second failover, but no heal reaches a file without a name.
-        "removed-file-stays-open": f"{removed}; 15 {first} dies; 20 one get {key}",
-    }
-
-
-def _pair_scenes(cast: Cast) -> Iterator[str]:
-    """Yield the failover scenes that a stack of two disks can play, with each disk as the stale one."""
-    for first, second in permutations(cast.disks) if len(cast.disks) == 2 else ():
-        for scene in failover_scenes(first, second, cast.clients[:2][-1]).values():
-            lacks_fault = "fails" in scene and HostFault.FAILED_FOP not in cast.host_faults
-            lacks_files = UNLINKED in scene and not cast.has_directories
-            if not lacks_fault and not lacks_files:
-                yield scene
-
-
-def _race_scenes(copies: int, clients: int, tried: Callable[[Sequence[Line]], Story]) -> Iterator[str]:
-    """Yield scenes in which a second put starts at each stage of a first, to expose a lost update of shared state.
-
-    Each put has its own key, because either of two concurrent puts of one key may win.
-    """
-    if clients == 1 or copies == 1:
-        return
-    put = tried(read("1 one put x", copies)).played.done[0]
-    if not put.acked:
-        return
-    seconds = put.returned - put.called
-    for scene in range(RACE_SCENES):
-        lines = []
-        for number, key in enumerate(RACE_KEYS):
-            start = 1 + number * math.ceil(3 * seconds)
-            delay = seconds * (number + scene / RACE_SCENES) / len(RACE_KEYS)
-            lines.append(f"{start} one put x{key}; {start + delay:.3f} two put y{key}")
-        yield "; ".join(lines)
-
-
-def _destruction_scenes(disks: str) -> Iterator[str]:
-    """Yield scenes in which a disk is destroyed after a put that all disks, or only that one, could take."""
-    for disk in disks:
-        yield f"0 one put x; 1 one put y; 2 one put z; 3 {disk} {DESTROYED}"
-    for disk in (disks[0], disks[-1]) if len(disks) > 1 else ():
-        yield f"0 one put x; {_each('1 {} fails writev', disks.replace(disk, ''))}; 2 one put x; 3 {disk} {DESTROYED}"
-
-
-def _every_operation(cast: Cast) -> str:
-    """Return a scene without faults. It shows which operations the stack supports, and which calls they make."""
+def _every_operation(cast: Cast) -> list[Line]:
+    """Return a scene without faults. It shows whether the stack works at all, in the shortest report."""
     path = "d/" * cast.has_directories
     steps = ["put x", "put x", "get x", "replace x", "truncate x", "remove x", "get x", f"put {path}y", f"get {path}y"]
     steps += ["append z", "append z", "get z", "replace w"]
     supported = [step for step in steps if step.split()[0] in (*cast.changes, "get")]
-    return "; ".join(f"{5 * number} one {step}" for number, step in enumerate(supported))
-
-
-def _each(line: str, disks: Iterable[str]) -> str:
-    return "; ".join(map(line.format, disks))
+    return read("; ".join(f"{5 * number} one {step}" for number, step in enumerate(supported)), len(cast.disks))
 
 
 # --- searching and shrinking ------------------------------------------------------------------------------------------
 
 PLAYS_MAX = 400
 """The maximum number of smaller scenes to try while shrinking."""
+DOUBTFUL_PLAYS = 20
+"""The same for a violation that only the direct stage has shown. With fewer faults, the network may show it too."""
+WORK_PER_EXAMPLE = 10_000
+"""About a second. More than three disks get more, in proportion."""
+RACE_EVERY = 30
+"""One of this many walks is played again over the network, where calls take time and operations can interleave."""
 SHORT_LINES = 20
 """A scene with more events is first shrunk by whole features."""
 
@@ -348,10 +236,11 @@ def check_consistency(
 
         testing.check_consistency(lambda disks: Afr("mirror", disks), copies=3)
 
-    Clients change and read keys in `examples` scenes. The first scenes target well-known replication bugs, and the rest
-    are generated from `seed`. An acknowledged change must be visible to all later reads. Raise `CheckFailed` with the
-    timeline of the smallest failing scene. An afr is judged by its mode: a strict or guarded one must also keep a value
-    that a read has returned, and lose no write when replicas fail in turn and a third is destroyed.
+    Clients change and read keys, in scenes whose faults are aimed at the places from which the stack calls its disks.
+    An acknowledged change must be visible to all later reads. Raise `CheckFailed` with the timeline of the smallest
+    failing scene. An afr is judged by its mode: a strict or guarded one must also keep a value that a read has
+    returned, and lose no write when replicas fail in turn and a third is destroyed. Each of the `examples` is a fixed
+    amount of work, about a second for three disks.
 
     `factory(disks)` creates the translator over the disks; each key is then a file, which clients overwrite, append to,
     replace, truncate and remove. Alternatively, `store` is your own class, constructed from one `Volume` per disk, with
@@ -374,7 +263,7 @@ def check_consistency(
         return ConsistencyStats()
     stats = subject.check(search)
     if search.examples < examples and not search.replay:
-        warnings.warn(f"the command line limits this check to {search.examples} of {examples} scenes", stacklevel=2)
+        warnings.warn(f"the command line limits this check to {search.examples} of {examples} examples", stacklevel=2)
     return stats
 
 
@@ -411,48 +300,80 @@ class Subject:
         cast = Cast(disks, groups, CLIENTS[:clients], kinds, changes, store is None, survives_loss)
         return cls(factory, store or Files, cast)
 
-    def play(self, scene: Sequence[Line]) -> Story:
-        copies = len(self.cast.disks)
-        return perform(scene, self.factory, self.store, copies, seed=0, survives_loss=self.cast.survives_loss)
+    def play(self, scene: Sequence[Line] | Walk, stage_type: type[Stage] = Stage) -> Story:
+        cast = self.cast
+        return perform(scene, self.factory, self.store, len(cast.disks), 0, "asyncio", cast.survives_loss, stage_type)
 
     def check(self, search: _options.Search) -> ConsistencyStats:
         """Play the scenes of a search. Raise `CheckFailed` for the first that fails, after shrinking it."""
         __tracebackhide__ = True
-        stats, observed = ConsistencyStats(), Observed()
+        stats = ConsistencyStats()
         if search.replay:
             story = self.play(self._supported(read(search.replay, len(self.cast.disks))))
             if story.wrong:
                 raise _failure(story) from story.fault
             stats.add(story)
             return stats
-        for scene in islice(self._scenes(search, observed), search.examples):
-            story = self.play(scene)
+        work_left = search.examples * WORK_PER_EXAMPLE * max(1.0, len(self.cast.disks) / 3)
+        for story in self.stories(search.seed):
             if story.wrong:
-                smallest = _Shrinker(story, self.play).found()
+                smallest = self._shrink(story)
                 raise _failure(smallest) from smallest.fault
             stats.add(story)
-            observed.add(story.played)
+            work_left -= story.work
+            if work_left <= 0 and stats.scenes > 1:  # the first has no fault
+                break
         if not stats.met["puts acknowledged"]:
             ((error, _),) = stats.errors.most_common(1)
             raise ValueError(f"no put was acknowledged, so nothing was tested; most failed with {error}\n{stats}")
         return stats
 
-    def _scenes(self, search: _options.Search, observed: Observed) -> Iterator[list[Line]]:
-        cast, copies, clients = self.cast, len(self.cast.disks), len(self.cast.clients)
-        if "remove" not in self._methods():
-            cast = attrs.evolve(cast, changes=("put",))
-        parse = partial(read, copies=copies)
-        fixed = chain(
-            map(parse, _destruction_scenes(cast.disks)) if cast.survives_loss else (),
-            fixed_scenes(copies, clients, self.play),
-            _failed_fop_scenes(copies, clients) if HostFault.FAILED_FOP in cast.host_faults else (),
-            map(parse, _quorum_scenes(copies, clients, cast.host_faults)),
-            map(parse, _pair_scenes(cast)),
-            map(parse, _race_scenes(copies, clients, self.play)),
-        )
-        yield from islice(fixed, search.examples // 2)  # even a short search tries random scenes
-        yield parse(_every_operation(cast))
-        yield from random_scenes(search.seed, cast, observed)
+    def stories(self, seed: int) -> Iterator[Story]:
+        """Yield played scenes without end. Each violation has occurred over the network."""
+        cast = self.cast if "remove" in self._methods() else attrs.evolve(self.cast, changes=("put",))
+        rng = random.Random(seed)
+        atlas = Atlas(Dice(rng))
+        kinds = [kind for kind in cast.host_faults if kind not in IN_WALKS]
+        host_faults = cycle(rng.sample(kinds, len(kinds)))
+        yield self.play(_every_operation(cast))
+        for number in count():
+            walk = Walk(rng, cast, atlas, number)
+            story = self._play_directly(walk)
+            if story is None:  # if the stack is to blame, this raises
+                story = self.play(sorted(walk.lines, key=lambda line: line.seconds))
+            elif story.wrong:
+                story = self._confirm(story)
+            yield story
+            if number % RACE_EVERY == RACE_EVERY // 2:
+                yield self.play(overlapped(rng, story.scene))
+            if number % 3 == 0 and (kind := next(host_faults, None)):
+                yield self.play(read(draw_host_scene(rng, kind, cast.disks, cast.clients), len(cast.disks)))
+
+    def _play_directly(self, scene: Sequence[Line] | Walk) -> Story | None:
+        """Return None after an exception, which proves nothing unless it also occurs over the network."""
+        try:
+            return self.play(scene, DirectStage)
+        except Exception:
+            return None
+
+    def _confirm(self, story: Story) -> Story:
+        """Play a scene that has a violation over the network. Failing that, play it again with fewer faults."""
+        served = self.play(story.scene)
+        if served.wrong:
+            return served
+        shrinker = _Shrinker(story, self._play_directly, DOUBTFUL_PLAYS)
+        shrinker.drop_lines()
+        smaller = served if shrinker.best is story else self.play(shrinker.best.scene)
+        return attrs.evolve(smaller, work=story.work + served.work + shrinker.work + smaller.work)
+
+    def _shrink(self, story: Story) -> Story:
+        """Shrink on the direct stage, unless that does not show the violation, or the network not the result."""
+        direct = self._play_directly(story.scene) if PLAYS_MAX else None
+        if direct is not None and direct.kind == story.kind:
+            smallest = self.play(_Shrinker(direct, self._play_directly, PLAYS_MAX).found().scene)
+            if smallest.kind == story.kind:
+                return smallest
+        return _Shrinker(story, self.play, PLAYS_MAX).found()
 
     def _supported(self, scene: list[Line]) -> list[Line]:
         __tracebackhide__ = True
@@ -475,17 +396,23 @@ def _failure(story: Story) -> CheckFailed:
 class _Shrinker:
     """Shrinks a scene while it has the same kind of violation: removes lines, and then simplifies those that remain."""
 
-    def __init__(self, story: Story, tried: Callable[[Sequence[Line]], Story]) -> None:
-        self.best, self._tried, self._left = story, tried, PLAYS_MAX
+    def __init__(self, story: Story, tried: Callable[[Sequence[Line]], Story | None], plays: int) -> None:
+        self.best, self._tried, self._left = story, tried, plays
+        self.work = 0
 
     def found(self) -> Story:
+        self.drop_lines()
+        self._simplify()
+        self.drop_lines()
+        self._renumber()
+        return self.best
+
+    def drop_lines(self) -> None:
         self._drop_features()
         before = 0
         while before != len(self.best.scene):
             before = len(self.best.scene)
             shrink(list(self.best.scene), self._still_fails)
-        self._simplify()
-        return self.best
 
     def _drop_features(self) -> None:
         """Remove the end, whole kinds of event, and whole keys. Each try of a long scene is expensive."""
@@ -499,26 +426,42 @@ class _Shrinker:
                 self._keep(partial(_differs, "what", key))
 
     def _simplify(self) -> None:
-        """Remove the sizes and the directories, and renumber the times as whole seconds."""
-        self._edit(lambda _, line: attrs.evolve(line, kib=0, zeros=False))
-        self._edit(lambda _, line: attrs.evolve(line, what=line.what.rpartition("/")[2]))
-        for seconds in (1.0, 5.0):  # the latter leaves time to reconnect
-            if self._edit(partial(_renumbered, seconds)):
+        """Remove the sizes and the directories, and prefer puts, one key and one client."""
+        self._edit(lambda line: attrs.evolve(line, kib=0, zeros=False))
+        self._edit(lambda line: attrs.evolve(line, does="put") if line.does in WRITES else line)
+        self._edit(lambda line: attrs.evolve(line, who=CLIENTS[0]) if line.who in CLIENTS else line)
+        for names in (repeat("x"), key_names()):
+            keys = dict.fromkeys(line.what for line in self.best.scene if line.does in OPERATIONS)
+            if self._edit(partial(_renamed, dict(zip(keys, names, strict=False)))):
                 break
+
+    def _renumber(self) -> None:
+        """Use whole seconds: one for each line, or for each instant. Five leave time to reconnect."""
+        scene = self.best.scene
+        instants = sorted({line.seconds for line in scene})
+        orders = range(len(scene)), [instants.index(line.seconds) for line in scene]
+        for seconds, ranks, first in product((1.0, 5.0), orders, (0, 1)):
+            times = [seconds * (first + rank) for rank in ranks]
+            if self._try([attrs.evolve(line, seconds=time) for line, time in zip(scene, times, strict=True)]):
+                return
 
     def _keep(self, wanted: Callable[[Line], bool]) -> None:
         if len(scene := [*filter(wanted, self.best.scene)]) < len(self.best.scene):
             self._still_fails(scene)
 
-    def _edit(self, edit: Callable[[int, Line], Line]) -> bool:
-        scene = [*starmap(edit, enumerate(self.best.scene))]
-        return scene == self.best.scene or self._still_fails(scene)
+    def _edit(self, edit: Callable[[Line], Line]) -> bool:
+        return self._try([*map(edit, self.best.scene)])
+
+    def _try(self, scene: Sequence[Line]) -> bool:
+        return scene == self.best.scene or (not any(key_errors(scene)) and self._still_fails(scene))
 
     def _still_fails(self, scene: Sequence[Line]) -> bool:
         if not self._left or not scene:
             return False
         self._left -= 1
-        story = self._tried(scene)
+        if (story := self._tried(scene)) is None:
+            return False
+        self.work += story.work
         if story.kind == self.best.kind:
             self.best = story
         return story.kind == self.best.kind
@@ -528,5 +471,7 @@ def _differs(field: str, value: str, line: Line) -> bool:
     return bool(getattr(line, field) != value)
 
 
-def _renumbered(seconds: float, number: int, line: Line) -> Line:
-    return attrs.evolve(line, seconds=seconds * number)
+def _renamed(names: Mapping[str, str], line: Line) -> Line:
+    if line.does not in OPERATIONS:
+        return line
+    return attrs.evolve(line, what=UNLINKED * line.what.startswith(UNLINKED) + names[line.what])

@@ -29,6 +29,8 @@ class HostFault(Enum):
 
 
 IN_SCENES = tuple(kind for kind in HostFault if kind not in (HostFault.SLOW_HEALER, HostFault.OUTAGE))
+IN_WALKS = HostFault.FAILED_FOP, HostFault.FAILED_SYNC
+"""The kinds that a walk aims at the stack's calls. The others have scenes of their own."""
 PUT_FOPS = ("lookup", "create", "open", "writev", "fsync", "flush", "opendir", "fsyncdir")
 OTHER_FOPS = (
     *("readv", "stat", "fstat", "readdir", "readdirp", "rchecksum", "getxattr"),
@@ -61,9 +63,9 @@ def draw_fop(rng: random.Random) -> str:
 
 def draw_host_scene(rng: random.Random, kind: HostFault, disks: str, clients: Sequence[str]) -> str:
     """Return a scene with a put during the fault, followed by gets that reach all disks and all but one."""
-    assert kind is not HostFault.FAILED_FOP, "the random scenes fail the fops that a stack uses"
+    assert kind not in IN_WALKS
     writer, reader = rng.choice(clients), rng.choice(clients)
-    lines = [f"0 {clients[0]} put x"] if rng.random() < 0.7 or kind is HostFault.FAILED_SYNC else []
+    lines = [f"0 {clients[0]} put x"] if rng.random() < 0.7 else []
     lines += [*_scene_faults(rng, kind, disks, writer), f"5 {writer} put x", f"6 {reader} get x"]
     later = rng.choice((8, 60))  # before or after a heal
     lines += [f"{later} {reader} get x", f"{later + 1} {reader} loses {rng.choice(disks)}"]
@@ -73,8 +75,6 @@ def draw_host_scene(rng: random.Random, kind: HostFault, disks: str, clients: Se
 def _scene_faults(rng: random.Random, kind: HostFault, disks: str, writer: str) -> list[str]:
     victims = _some(rng, disks)
     match kind:
-        case HostFault.FAILED_SYNC:
-            text = "4 DISK fails writeback; 7 DISK well; 59 DISK evicts"
         case HostFault.HUNG_DISK:
             text = f"{rng.choice((4, 5.01, 5.02))} DISK hangs; {rng.choice((7, 50))} DISK well"
         case HostFault.NO_DESCRIPTORS:

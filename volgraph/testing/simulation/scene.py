@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 import attrs
 
-from volgraph.graph import FOPS
+from volgraph.graph import FOPS, FopKind
 
 CLIENTS = ("one", "two", "three", "four")
 LAST = "last"
@@ -33,7 +33,9 @@ OPERATIONS = ("put", "get", "append", "replace", *ERASURES)
 OF_CONNECTIONS = ("loses", "silent", "finds")
 RETRIES = "retries"
 """The event of a client that repeats its last operation with the same value, if that failed and was no append."""
-OF_CLIENTS = (*OPERATIONS, RETRIES, *OF_CONNECTIONS, "dies", "pauses", "resumes", "clock")
+IDLES = "idles"
+"""The event that keeps a client running. Otherwise it exits after its last operation."""
+OF_CLIENTS = (*OPERATIONS, RETRIES, IDLES, *OF_CONNECTIONS, "dies", "pauses", "resumes", "clock")
 OF_DISKS = ("power", "dies", "back", "full", "room", "sick", "well")
 DESTROYED = "destroyed"
 """The event of a disk that never returns."""
@@ -49,9 +51,12 @@ PARTIAL_LOSSES = ("prefix", "subset", "torn", "sizes")
 """The power losses that keep some of the unsynced changes. `Keep` defines them."""
 TRIGGERED = {
     "before": ("power", "dies", "loses", "sick", "short", "hangs", "fails"),
-    "after": ("power", "dies", "loses", "silent"),
+    "after": ("power", "dies", "loses", "sick", "silent"),
 }
 """The faults that can wait for a call."""
+CHANGING_FOPS = frozenset(
+    fop for fop, kind in FOPS.items() if kind in (FopKind.DATA, FopKind.METADATA, FopKind.ENTRY) or fop == "fsyncdir"
+)
 SHORT_FOPS = ("writev", "readv", "readdir", "readdirp")
 KEY = re.compile(r"(\w{1,20}/){0,3}\w{1,20}")
 UNLINKED = "unlinked/"
@@ -114,7 +119,7 @@ def read(text: str, copies: int) -> list[Line]:
     for part in re.split("[;\n]", text):
         if words := part.split():
             lines.append(_line(words, disks))
-    for wrong in _key_errors(lines):
+    for wrong in key_errors(lines):
         raise ValueError(wrong)
     return sorted(lines, key=lambda line: line.seconds)
 
@@ -191,11 +196,13 @@ def _trigger_errors(does: str, when: str, fop: str = "", *number: str) -> Iterat
         yield f"name one fop, as in '{when} writev', or '{when} writev 2' for its second call"
     if does == "short" and fop not in SHORT_FOPS:
         yield f"only {_either(SHORT_FOPS)} can be short"
+    if (does, when) == ("sick", "after") and fop not in CHANGING_FOPS:
+        yield f"only a change or a sync can fail after its effect; write 'before {fop}'"
     if does == "hangs" and fop == "lookup":  # a server resolves a path without waiting
         yield "a lookup cannot hang; hold its reply, as in '5 one silent b after lookup'"
 
 
-def _key_errors(lines: Sequence[Line]) -> Iterator[str]:
+def key_errors(lines: Sequence[Line]) -> Iterator[str]:
     """Yield the reasons why a get could not tell a key's values apart."""
     by_key: defaultdict[str, list[Line]] = defaultdict(list)
     for line in lines:

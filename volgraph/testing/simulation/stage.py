@@ -5,7 +5,7 @@ import errno
 import math
 import random
 from collections import defaultdict, deque
-from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from functools import partial
 from typing import Any, cast
@@ -18,6 +18,7 @@ from volgraph.graph import Graph, ReplyFuture, Translator
 from volgraph.graph.graph import intercept
 from volgraph.graph.host import errorcode
 from volgraph.graph.runtime.futures import running_loop
+from volgraph.translators import Client, Server
 from volgraph.translators.storage.memory import Keep
 from volgraph.volume import Volume
 
@@ -27,7 +28,7 @@ from ..replicators import is_guarded, reads_strictly
 from .cluster import Cluster, Gate, Write, to_brick
 from .outcomes import Done
 from .plan import AFR, Fault, Go, Tree, brick
-from .scene import CLIENTS, DESTROYED, DISKS, IN_PLACE, LAST, OPERATIONS, RETRIES, UNLINKED, WRITEBACK, Line
+from .scene import CLIENTS, DESTROYED, DISKS, IDLES, IN_PLACE, LAST, OPERATIONS, RETRIES, UNLINKED, WRITEBACK, Line
 from .stores import Files, MakesStore, Store, Values, start_of
 from .triggers import Triggers
 
@@ -42,7 +43,7 @@ RESTART_SECONDS = 1.0
 """The delay before a killed client restarts."""
 WAIT_SECONDS = 60.0
 """A hang or pause that a scene leaves open ends this long after its last fault, because calls are waiting for it."""
-OF_WORKERS = (*OPERATIONS, RETRIES)
+OF_WORKERS = (*OPERATIONS, RETRIES, IDLES)
 DISK_FAULTS = {
     "power": Go.KILL,
     "dies": Go.KILL,
@@ -86,10 +87,6 @@ class Played:
     writes: Sequence[Write] = attrs.field(default=(), repr=False)
     faults: Sequence[Line] = ()
     """The events besides operations, in order. One that waited for a call is here only if it struck, with that time."""
-    calls: Mapping[Done, Sequence[tuple[str, str]]] = attrs.field(factory=dict, repr=False)
-    """The disk and the fop of each call that an operation has made, in order."""
-    fops: Collection[str] = ()
-    """The fops that the stack has used, also in the background."""
     methods: Collection[str] = ()
     """The operations that the store has."""
     is_guarded: bool = False
@@ -124,10 +121,46 @@ class StoreClient:
         return self.store
 
 
+@attrs.define(eq=False)
+class Script:
+    """The operations that one client has yet to run, each with the name of the value that it writes."""
+
+    lines: deque[tuple[Line, str | None]] = attrs.field(factory=deque)
+    is_open: bool = False
+    """Whether more may be added. The client then keeps running."""
+    last: Done | None = None
+    """The client's latest operation."""
+    is_running: bool = False
+    _changed: ReplyFuture[None] = attrs.field(factory=ReplyFuture)
+
+    @property
+    def is_busy(self) -> bool:
+        return self.is_running or bool(self.lines)
+
+    def add(self, line: Line, value: str | None) -> None:
+        self.lines.append((line, value))
+        self._changed.resolve(None)
+
+    def close(self) -> None:
+        self.is_open = False
+        self._changed.resolve(None)
+
+    async def next_due(self) -> bool:
+        """Wait until the first line is due. Return False if there are no more."""
+        if self.is_open and not self.lines:
+            self._changed = ReplyFuture()
+            await self._changed
+        elif self.lines:
+            await anyio.sleep(max(0.0, self.lines[0][0].seconds - anyio.current_time()))
+        return bool(self.lines)
+
+
 class Stage(Cluster):
     """A cluster that plays a scene. Each client has its own store."""
 
     last_tries = LAST_TRIES
+    client_type = Client
+    server_type = Server
 
     def __init__(
         self,
@@ -144,11 +177,12 @@ class Stage(Cluster):
         self.store = store
         self.destroyed: set[str] = set()
         self.writes: list[Write] = []
-        self._triggers = Triggers(lambda line: self.hosts[line.who].inject(_disk_fault(line)))
-        self._calls: dict[Done, list[tuple[str, str]]] = {}
-        self._values = Values(())
+        self.triggers = Triggers(lambda line: self.hosts[line.who].inject(_disk_fault(line)))
+        self.values = Values(())
+        self.done: list[Done] = []
         for name, host in self.hosts.items():
-            host.writes, host.interceptor = self.writes, partial(self._triggers.wrap, name)
+            host.server_type = self.server_type
+            host.writes, host.interceptor = self.writes, partial(self.triggers.wrap, name)
         self._syncs: defaultdict[str, Gate] = defaultdict(Gate)
         """For each client, the gate at which its store's fsyncs wait while it pauses."""
 
@@ -163,7 +197,7 @@ class Stage(Cluster):
 
     @asynccontextmanager
     async def _store(self, host: str) -> AsyncIterator[StoreClient]:
-        disks: list[Translator] = [to_brick(name) for name in self.hosts]
+        disks: list[Translator] = [to_brick(name, kind=self.client_type) for name in self.hosts]
         async with AsyncExitStack() as running:
             graphs = []
             for top in disks if self.factory is None else [self.factory(disks)]:
@@ -175,16 +209,20 @@ class Stage(Cluster):
             yield StoreClient(graphs, store)
 
     async def play(self, scene: Sequence[Line]) -> Played:
-        self._values = Values(scene)
-        work = [(line, self._values.names.get(at)) for at, line in enumerate(scene) if line.does in OF_WORKERS]
+        self.values = Values(scene)
+        work = [(line, self.values.names.get(at)) for at, line in enumerate(scene) if line.does in OF_WORKERS]
         events = [line for line in scene if line.does not in OF_WORKERS]
-        done: list[Done] = []
         async with anyio.create_task_group() as tasks:
             for client in CLIENTS:
                 if own := deque((line, value) for line, value in work if line.who == client):
-                    tasks.start_soon(self._work, client, own, done)
+                    tasks.start_soon(self.work, client, Script(own))
             tasks.start_soon(self._inject_lines, events, scene[-1].seconds if scene else 0.0)
-        self._triggers.clear()
+        return await self.finish(scene)
+
+    async def finish(self, scene: Sequence[Line]) -> Played:
+        """End the faults of a scene that has been played, and let the last client read every key."""
+        done = self.done
+        self.triggers.clear()
         await self.recover()
         await anyio.sleep(SETTLE_SECONDS)
         opened: Any
@@ -193,42 +231,40 @@ class Stage(Cluster):
             for key in sorted({each.key for each in done if not each.key.startswith(UNLINKED)}):
                 done.append(await self._final_read(store, key))
             nodes = opened.nodes  # the bricks have decided the modes
-        disks = {name: await self._summarize_disk(name, [*self._values.names.values()]) for name in self.hosts}
-        faults = [*(line for line in events if not line.trigger), *self._triggers.struck]
+        disks = {name: await self._summarize_disk(name, [*self.values.names.values()]) for name in self.hosts}
+        faults = [*(line for line in scene if line.does not in OF_WORKERS and not line.trigger), *self.triggers.struck]
         faults.sort(key=lambda line: line.seconds)
         if isinstance(store, Files):  # any other store must make its changes atomic
-            _allow_tearing(done, [line for line, _ in work], faults)
-        calls, fops, methods = self._calls, self._triggers.fops, [does for does in OPERATIONS if hasattr(store, does)]
+            _allow_tearing(done, [line for line in scene if line.does in OF_WORKERS], faults)
+        methods = [does for does in OPERATIONS if hasattr(store, does)]
         strict, guarded = reads_strictly(nodes), any(map(is_guarded, nodes))
-        return Played(done, disks, strict, self.power_losses, self.writes, faults, calls, fops, methods, guarded)
+        return Played(done, disks, strict, self.power_losses, self.writes, faults, methods, guarded)
 
-    async def _work(self, client: str, left: deque[tuple[Line, str | None]], done: list[Done]) -> None:
+    async def work(self, client: str, script: Script) -> None:
         """Run one client's lines. If its process is killed, a new process continues with the next line."""
         opened: Any
-        operation: Done | None = None
-        while left:
+        while script.lines or script.is_open:
             async with self.process(client) as opened:
                 store = await opened.connected()
-                while left:
-                    await anyio.sleep(max(0.0, left[0][0].seconds - anyio.current_time()))
-                    line, value = left.popleft()
-                    if line.does != RETRIES:
+                while await script.next_due():
+                    (line, value), last = script.lines.popleft(), script.last
+                    if line.does in OPERATIONS:
                         operation = Done(client, line.does, line.what, anyio.current_time(), value)
-                    elif operation and not operation.acked and operation.does != "append":
-                        operation = Done(client, operation.does, operation.key, anyio.current_time(), operation.value)
+                    elif line.does == RETRIES and last and not last.acked and last.does != "append":
+                        operation = Done(client, last.does, last.key, anyio.current_time(), last.value)
                     else:
                         continue
-                    done.append(operation)
-                    self._calls[operation] = self._triggers.calls[client] = []
+                    self.done.append(operation)
+                    script.last, script.is_running = operation, True
                     try:
-                        await _operate(self._values.call(store, operation), operation)
+                        await _operate(self.values.call(store, operation), operation)
                     finally:
-                        del self._triggers.calls[client]
+                        script.is_running = False
 
     async def _final_read(self, store: Any, key: str) -> Done:
         for _ in range(self.last_tries):
             operation = Done(LAST, "get", key, anyio.current_time())
-            await _operate(self._values.call(store, operation), operation)
+            await _operate(self.values.call(store, operation), operation)
             if not operation.error or operation.fault:
                 break
             await anyio.sleep(30.0)
@@ -245,18 +281,26 @@ class Stage(Cluster):
         for line in lines:
             await anyio.sleep(max(0.0, line.seconds - anyio.current_time()))
             if line.trigger:
-                self._tasks.start_soon(self._strike, line, self._triggers.arm(line, line.trigger))
+                self.arm(line)
             else:
-                self._triggers.notice(line)
-                await self._inject_line(line)
+                await self.inject(line)
         gates = [*self._syncs.values(), *(host.gate for host in self.hosts.values())]
         if any(gate.is_closed for gate in gates):
             await anyio.sleep(WAIT_SECONDS)
             for gate in gates:
                 gate.open()
-        if self._triggers.may_block:
+        if self.triggers.may_block:
             await anyio.sleep(max(0.0, end + WAIT_SECONDS - anyio.current_time()))
-            self._triggers.end_hangs()
+            self.triggers.end_hangs()
+
+    async def inject(self, line: Line) -> None:
+        """Apply an event that waits for no call."""
+        self.triggers.notice(line)
+        await self._inject_line(line)
+
+    def arm(self, line: Line) -> None:
+        """Let a fault wait for its call."""
+        self._tasks.start_soon(self._strike, line, self.triggers.arm(line))
 
     async def _strike(self, line: Line, strikes: ReplyFuture[bool]) -> None:
         if await strikes:

@@ -168,10 +168,14 @@ class Values:
         totals = Counter(line.what for line in scene if line.does in WRITES)
         for index, line in enumerate(scene):
             if line.does in WRITES:
-                own = self._bytes.setdefault(line.what, {})
-                name = self.names[index] = line.what + str(len(own) + 1).zfill(len(str(totals[line.what])))
-                size = line.kib << 10
-                own[name] = start_of(name) + (bytes(size) if line.zeros else random.Random(name).randbytes(size))
+                self.names[index] = self.add(line, digits=len(str(totals[line.what])))
+
+    def add(self, line: Line, digits: int) -> str:
+        """Make the value of a write, and return its name."""
+        own, size = self._bytes.setdefault(line.what, {}), line.kib << 10
+        name = line.what + str(len(own) + 1).zfill(digits)
+        own[name] = start_of(name) + (bytes(size) if line.zeros else random.Random(name).randbytes(size))
+        return name
 
     async def call(self, store: Store, operation: Done) -> None:
         """Call the store's method for an operation, and record what a get has read."""
