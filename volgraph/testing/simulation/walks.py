@@ -408,9 +408,7 @@ class Walk:
         rng, director, quiet_reads = self._rng, self._director, 0
         keys = [*dict.fromkeys(self._touched)] or [self._keys.current]
         for number, offline in enumerate(islice(cycle(self._draw_views()), PROBES_MAX)):
-            others = [each for each in self._cast.clients if each != self._client]
-            is_same = not others or self._dice.happens(0.15 if number else 0.3)
-            client = self._client if is_same else rng.choice(others)
+            client = self._draw_reader(chance_of_same=0.15 if number else 0.3)
             await self._outage(offline, CHEAP_OUTAGES)
             while director.unwritten and number:  # only now does a disk show what a failed sync has lost
                 await director.add(director.unwritten.pop(), "evicts")
@@ -423,6 +421,10 @@ class Walk:
             quiet_reads = 0 if any(place.is_visible for place in watch.trace) else quiet_reads + 1
             if not await self._may_lose_power() and number and (quiet_reads > 1 or rng.random() < 0.3):
                 return
+
+    def _draw_reader(self, chance_of_same: float) -> str:
+        others = [each for each in self._cast.clients if each != self._client]
+        return self._client if not others or self._dice.happens(chance_of_same) else self._rng.choice(others)
 
     def _draw_views(self) -> list[Sequence[str]]:
         """Return the subtrees that are offline in each read of a probe."""
