@@ -13,6 +13,7 @@ from tests.support.cases import nightly
 from tests.support.kit.shrinking import no_shrinking as no_shrinking
 from tests.support.rules import blame_mirror
 from tests.support.simulation.quorum import Quorum
+from volgraph import Translator
 from volgraph.testing import CheckFailed, check_consistency, check_replicator
 from volgraph.testing.simulation import direct
 from volgraph.testing.simulation.consistency import Subject
@@ -131,6 +132,32 @@ def test_violation_that_only_the_direct_stage_shows_is_not_reported(monkeypatch)
 
     assert subject.play(read("0 one put x", 1), Forgetful).wrong
     assert not any(story.wrong for story in islice(subject.stories(0), 4))
+
+
+class CrashesLater(Translator):
+    async def writev(self, *args):
+        try:
+            return await self.child.writev(*args)
+        except OSError:
+            self.tasks.start_daemon(self.clean_up())
+            raise
+
+    async def clean_up(self):
+        await self.seams.clock.sleep(3)
+        raise LookupError("a bug")
+
+
+def test_error_in_the_background_ends_the_search():
+    with pytest.raises(LookupError, match="a bug"):
+        check_consistency(lambda disks: CrashesLater("crashes", disks), copies=1, examples=4, seed=1)
+
+
+def test_walks_that_end_early_cause_a_warning(monkeypatch):
+    monkeypatch.setattr(Walk, "_episode", lambda walk: {}["a bug of the search"])
+    monkeypatch.setattr("volgraph.testing.simulation.consistency.WORK_PER_EXAMPLE", 1000)
+
+    with pytest.warns(UserWarning, match="scenes ended early.*KeyError"):
+        check_consistency(store=Files, copies=1, examples=1)
 
 
 def test_retry_loop_without_a_pause_lets_time_pass(monkeypatch):

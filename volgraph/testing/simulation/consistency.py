@@ -16,7 +16,7 @@ import anyio
 import attrs
 
 from .. import _options
-from .._common import CheckFailed, innermost_error, quiet, replay_call, shrink
+from .._common import CheckFailed, describe_error, innermost_error, quiet, replay_call, shrink
 from ..runtime.loop import run
 from ..runtime.transcript import SimLivelock
 from . import timeline
@@ -67,6 +67,8 @@ class Story:
     """The operations that show the violation."""
     work: int = 0
     """What the scene has cost, in calls to bricks. Unlike CPU time, this is equal on all machines."""
+    aborted_by: Exception | None = None
+    """The exception that has ended a walk on the direct stage, although its scene passes over the network."""
 
     @property
     def fault(self) -> Exception | None:
@@ -173,9 +175,12 @@ class ConsistencyStats:
     _refusals: Counter[tuple[str, str]] = attrs.field(init=False, factory=Counter, repr=False)
     """The failed operations, by kind and error."""
     _struck: Counter[str] = attrs.field(init=False, factory=Counter, repr=False)
+    _aborts: list[Exception] = attrs.field(init=False, factory=list, repr=False, eq=False)
 
     def add(self, story: Story) -> None:
         self.scenes, self.story = self.scenes + 1, story
+        if story.aborted_by is not None:
+            self._aborts.append(story.aborted_by)
         done, faults = [each for each in story.played.done if each.client != LAST], story.played.faults
         puts = [each for each in done if each.does == "put"]
         power = [line for line in faults if line.does == "power"]
@@ -323,9 +328,13 @@ class Subject:
             work_left -= story.work
             if work_left <= 0 and stats.scenes > 1:  # the first has no fault
                 break
+        if stats._aborts:
+            error = stats._aborts[0]
+            text = f"{len(stats._aborts)} of {stats.scenes} scenes ended early, with an error that their replay lacks"
+            warnings.warn(f"{text}: {describe_error(error)}", stacklevel=3)
         if not stats.met["puts acknowledged"]:
-            ((error, _),) = stats.errors.most_common(1)
-            raise ValueError(f"no put was acknowledged, so nothing was tested; most failed with {error}\n{stats}")
+            ((code, _),) = stats.errors.most_common(1)
+            raise ValueError(f"no put was acknowledged, so nothing was tested; most failed with {code}\n{stats}")
         return stats
 
     def stories(self, seed: int) -> Iterator[Story]:
@@ -338,18 +347,19 @@ class Subject:
         yield self.play(_every_operation(cast))
         for number in count():
             walk = Walk(rng, cast, atlas, number)
-            story = self._play_directly(walk)
-            if story is None:  # if the stack is to blame, this raises
-                story = self.play(sorted(walk.lines, key=lambda line: line.seconds))
-            elif story.wrong:
-                story = self._confirm(story)
+            try:
+                story = self.play(walk, DirectStage)
+            except Exception as error:  # if the stack raises it over the network too, that ends the search
+                story = attrs.evolve(self.play(walk.lines), aborted_by=error)
+            else:
+                story = self._confirm(story) if story.wrong else story
             yield story
             if number % RACE_EVERY == RACE_EVERY // 2:
                 yield self.play(overlapped(rng, story.scene))
             if number % 3 == 0 and (kind := next(host_faults, None)):
                 yield self.play(read(draw_host_scene(rng, kind, cast.disks, cast.clients), len(cast.disks)))
 
-    def _play_directly(self, scene: Sequence[Line] | Walk) -> Story | None:
+    def _play_directly(self, scene: Sequence[Line]) -> Story | None:
         """Return None after an exception, which proves nothing unless it also occurs over the network."""
         try:
             return self.play(scene, DirectStage)

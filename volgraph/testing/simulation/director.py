@@ -96,18 +96,23 @@ class Director:
 
     @asynccontextmanager
     async def directing(self, stage: Stage) -> AsyncIterator[None]:
-        """Run the clients until the block ends. Then sort the lines."""
+        """Run the clients until the block ends. Then complete the scene, also after an error."""
         self.stage, stage.triggers.watcher = stage, self._called
-        async with anyio.create_task_group() as tasks:
-            for client, script in self._scripts.items():
-                tasks.start_soon(stage.work, client, script)
-            yield
-            stage.triggers.watcher = None
-            await self.sleep(0)
-            for client, script in self._scripts.items():
-                self.lines.append(Line(self._now, client, IDLES))
-                script.close()
-        self.lines.sort(key=lambda line: line.seconds)
+        try:
+            async with anyio.create_task_group() as tasks:
+                for client, script in self._scripts.items():
+                    tasks.start_soon(stage.work, client, script)
+                yield
+                stage.triggers.watcher = None
+                await self.sleep(0)
+                for script in self._scripts.values():
+                    script.close()
+        except BaseException:
+            self._now += RECONNECT_SECONDS  # a replay must also reach an error in the background, which may come later
+            raise
+        finally:
+            self.lines += [Line(round(self._now, 3), client, IDLES) for client in self._scripts]
+            self.lines.sort(key=lambda line: line.seconds)
 
     def may_use(self, does: str) -> bool:
         if does in ("short", WRITEBACK) and not self._tears:

@@ -184,7 +184,7 @@ class Atlas:
         """Return the place of the call that is running. The calls of a fop that come over the network share one."""
         key = fop, *[id(frame.f_code) + frame.f_lasti for frame in _frames()]  # an address within the code object
         if (place := self._places.get(key)) is None:
-            own = (frame for frame in _frames() if not frame.f_globals.get("__name__", "").startswith(PLUMBING))
+            own = (frame for frame in _frames() if not _is_plumbing(frame))
             lines = fop, *[(frame.f_code, frame.f_lasti) for frame in own]
             place = self._places[key] = self._places.setdefault(lines, Place(fop, lines[:2]))
         return place
@@ -267,6 +267,11 @@ def _coverage_weights(trace: Sequence[Place], mishap: Mishap) -> list[float]:
     """Prefer the places that have had this mishap least. A loop counts once."""
     passes = Counter(trace)
     return [mishap.suits(each.fop) * each.weight / (1 + each.tried[mishap]) ** 2 / passes[each] for each in trace]
+
+
+def _is_plumbing(frame: FrameType) -> bool:
+    module = frame.f_globals.get("__name__", "")
+    return any(module == each or module.startswith(f"{each}.") for each in PLUMBING)
 
 
 _TASK_STEP = asyncio.Handle._run.__code__
