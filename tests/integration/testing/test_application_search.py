@@ -27,6 +27,22 @@ def stack_for(race):
     return {} if race is races.read_then_put else ONE_SERVER  # `if_version` needs a mirror
 
 
+def test_commit_is_hit_on_a_stack_that_does_not_use_all_servers():
+    async def scenario(cluster):
+        (volume,) = cluster.volumes
+        await volume.put("/a", b"1")
+        async with cluster.faults():
+            try:
+                await volume.rename("/a", "/b")
+                return
+            except OSError:
+                pass
+        assert not await volume.exists("/b")
+
+    failure = failure_of(scenario, factory=lambda disks: disks[0], copies=3, clients=1)
+    assert "@rename:1" in failure.replay
+
+
 # --- holds ---
 
 

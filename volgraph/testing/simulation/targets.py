@@ -10,7 +10,7 @@ A run takes long, so a budget rarely covers all targets. Those come first whose 
 import random
 from bisect import bisect_right
 from collections import Counter, defaultdict
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Collection, Hashable, Iterator, Sequence
 from enum import IntEnum
 from itertools import cycle
 
@@ -64,28 +64,33 @@ class Activity:
     counts: Counter[tuple[str, ...]] = attrs.field(factory=Counter)
     """By client and unit and, for steps, also by site."""
     calls: list[Event] = attrs.field(factory=list)
-    steps: list[Step] = attrs.field(factory=list)
     requests: int = 0
     """Those that the servers have received in the whole run."""
-    _latest_calls: dict[str, Event] = attrs.field(factory=dict)
+    latest_calls: dict[str, Event] = attrs.field(factory=dict)
+    _steps: dict[tuple[Event, str, int], Step] = attrs.field(factory=dict)
+    _arrivals: Counter[tuple[Event, str]] = attrs.field(factory=Counter)
+
+    @property
+    def steps(self) -> Collection[Step]:
+        return self._steps.values()
 
     def add(self, client: str, unit: str, call: Event | None) -> Moment:
         if call is not None:
             self.calls.append(call)
-            self._latest_calls[client] = call
+            self.latest_calls[client] = call
         self.counts[client, unit] += 1
         return Moment(client, unit, self.counts[client, unit])
 
-    def is_step(self, moment: Moment, servers: int) -> bool:
-        """A change has reached every server at each multiple of their number, if the stack sends it to all."""
-        is_last_arrival = moment.unit in CHANGES and moment.number % servers == 0
-        return moment.unit == CALL or (is_last_arrival and moment.client in self._latest_calls)
+    def is_step(self, moment: Moment) -> bool:
+        return moment.unit == CALL or (moment.unit in CHANGES and moment.client in self.latest_calls)
 
-    def add_step(self, plain: Moment, faults: Sequence[ScheduledFault], has_worker: bool, held: Event | None) -> Moment:
-        call = self._latest_calls[plain.client]
+    def add_step(self, step: Step, servers: int) -> Moment:
+        """Give a step its site. Of the arrivals of one change, keep the last; it need not go to all servers."""
+        plain, call = step.moment, step.call
         self.counts[key := (plain.client, plain.unit, call.site)] += 1
         moment = plain._replace(number=self.counts[key], site=call.site)
-        self.steps.append(Step(moment, call, faults, has_worker, held))
+        self._steps[call, plain.unit, self._arrivals[call, plain.unit] // servers] = attrs.evolve(step, moment=moment)
+        self._arrivals[call, plain.unit] += 1
         return moment
 
 
