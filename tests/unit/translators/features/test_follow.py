@@ -869,7 +869,7 @@ def test_without_obstore_only_a_url_is_refused(monkeypatch):
     monkeypatch.setattr("volgraph.translators.features.follow.follow.find_spec", lambda name: None)
 
     assert volgraph.link(spec("target far")).warnings == []
-    with pytest.raises(SpecError, match=r"install .\.\[bucket\]"):
+    with pytest.raises(SpecError, match="pip install obstore"):
         volgraph.link(spec("url s3://bucket"))
 
 
