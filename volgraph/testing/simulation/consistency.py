@@ -75,6 +75,10 @@ class Story:
         """The first unexpected exception from the store, meaning one that is not an `OSError`."""
         return next((done.fault for done in self.played.done if done.fault), None)
 
+    def fails_like(self, other: Story) -> bool:
+        """Return whether both violate the same guarantee. A read that no order explains is reported in three ways."""
+        return self.kind == other.kind or {self.kind, other.kind} <= {"lost", "back", "order"}
+
     @property
     def replay(self) -> str:
         return text_of(self.scene)
@@ -379,9 +383,9 @@ class Subject:
     def _shrink(self, story: Story) -> Story:
         """Shrink on the direct stage, unless that does not show the violation, or the network not the result."""
         direct = self._play_directly(story.scene) if PLAYS_MAX else None
-        if direct is not None and direct.kind == story.kind:
+        if direct is not None and direct.fails_like(story):
             smallest = self.play(_Shrinker(direct, self._play_directly, PLAYS_MAX).found().scene)
-            if smallest.kind == story.kind:
+            if smallest.fails_like(story):
                 return smallest
         return _Shrinker(story, self.play, PLAYS_MAX).found()
 
@@ -472,9 +476,9 @@ class _Shrinker:
         if (story := self._tried(scene)) is None:
             return False
         self.work += story.work
-        if story.kind == self.best.kind:
+        if story.fails_like(self.best):
             self.best = story
-        return story.kind == self.best.kind
+        return self.best is story
 
 
 def _differs(field: str, value: str, line: Line) -> bool:
