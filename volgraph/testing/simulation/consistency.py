@@ -143,12 +143,12 @@ def perform(
 
 
 def _every_operation(cast: Cast) -> list[Line]:
-    """Return a scene without faults. It shows whether the stack works at all, in the shortest report."""
-    path = "d/" * cast.has_directories
-    steps = ["put x", "put x", "get x", "replace x", "truncate x", "remove x", "get x", f"put {path}y", f"get {path}y"]
-    steps += ["append z", "append z", "get z", "replace w"]
-    supported = [step for step in steps if step.split()[0] in (*cast.changes, "get")]
-    return read("; ".join(f"{5 * number} one {step}" for number, step in enumerate(supported)), len(cast.disks))
+    """Return a scene without faults, in which one client makes every kind of change, and another reads each result."""
+    path, reader = "d/" * cast.has_directories, cast.clients[:2][-1]
+    changes = ["put x", "put x", "replace x", "truncate x", "remove x", f"put {path}y", "append z", "append z"]
+    supported = [change.split() for change in changes if change.split()[0] in cast.changes]
+    steps = [step for does, key in supported for step in (f"one {does} {key}", f"{reader} get {key}")]
+    return read("; ".join(f"{5 * number} {step}" for number, step in enumerate(steps)), len(cast.disks))
 
 
 # --- searching and shrinking ------------------------------------------------------------------------------------------
