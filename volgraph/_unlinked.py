@@ -25,7 +25,7 @@ from volgraph.graph import (
 )
 from volgraph.graph.graph import Warn
 from volgraph.graph.helpers import attributes_to_copy, copy_attributes
-from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
+from volgraph.graph.logs import get_logger, ignoring, log_ignored
 from volgraph.graph.sparse import copy_sparse
 from volgraph.translators.base.exchange import ONE_TIME_FLAGS, Gate
 from volgraph.translators.storage.memory import Memory
@@ -68,13 +68,16 @@ class UnlinkedCopies:
         for fd, flags in self.gate.usable_files().items():
             if fd not in linked:
                 opened.setdefault(fd.gfid, {})[fd] = flags
-        unlinked = list[Iatt]()
-        for fds in opened.values():
-            with best_effort(log):  # without a copy, the fd is reopened or reported as lost
+        unlinked, self._failures = list[Iatt](), {}
+        for gfid, fds in opened.items():
+            try:
                 iatt = (await self.gate.child.fstat(_COPYING, next(iter(fds)))).iatt
-                if iatt.is_file and not iatt.nlink:
-                    unlinked.append(iatt)
-        self._failures = {iatt.gfid: "copying it takes too long" for iatt in unlinked}
+            except OSError as error:  # without a copy, the fd is reopened or reported as lost
+                self._failures[gfid] = f"its attributes cannot be read ({error.strerror})"
+                continue
+            if iatt.is_file and not iatt.nlink:
+                unlinked.append(iatt)
+        self._failures |= {iatt.gfid: "copying it takes too long" for iatt in unlinked}
         for iatt in sorted(unlinked, key=lambda each: each.size):
             try:
                 await self._copy(iatt, opened[iatt.gfid])
