@@ -5,7 +5,7 @@
     python -m tests.proofs.replicators strict           # the planted bugs of strict-writes, in the recommended mirror
 
 Times are CPU seconds, without shrinking. The run fails if a correct version does. With seed 0, it also fails if the
-bugs that are missed are not exactly those in `MISSED`.
+bugs that are missed are not exactly those in `MISSED` and `UNSHOWN`.
 """
 
 import argparse
@@ -55,6 +55,8 @@ MISSED = {
     *("replay-by-comparison", "unbuffered-resync", "one-sided-bitmap"),
 }
 """The bugs that seed 0 does not find. tests/properties/testing/test_missed_bugs.py has a scene for each."""
+UNSHOWN = {"LongestLogWins"}
+"""The planted changes that no known scene shows."""
 
 
 class Case(NamedTuple):
@@ -101,7 +103,7 @@ def is_expected(case: Case, outcome: Outcome) -> bool:
     if not case.bug:
         return not outcome.stage
     is_recorded = case.seed == 0 and case.replicator in USUAL
-    return not is_recorded or (case.bug in MISSED) == (not outcome.stage)
+    return not is_recorded or (case.bug in MISSED | UNSHOWN) == (not outcome.stage)
 
 
 def main() -> None:
