@@ -18,7 +18,7 @@ from volgraph.testing import CheckFailed, check_consistency, check_replicator
 from volgraph.testing.simulation import direct
 from volgraph.testing.simulation.consistency import Subject
 from volgraph.testing.simulation.direct import DirectStage
-from volgraph.testing.simulation.places import Atlas, Dice
+from volgraph.testing.simulation.places import PlaceMap, Sampler
 from volgraph.testing.simulation.scene import OPERATIONS, PARTIAL_LOSSES, TRIGGERED, read, text_of
 from volgraph.testing.simulation.stage import Stage
 from volgraph.testing.simulation.stores import Files
@@ -32,8 +32,12 @@ plain = partial(Afr, "mirror")
 def walked(factory, numbers, copies=3, seed=0, store=None, host_faults=HOST_FAULTS):
     """Return the subject, what the search has learned, and the stories of some walks."""
     subject, rng = Subject.of(factory, store, copies, 2, host_faults), random.Random(seed)
-    atlas = Atlas(Dice(rng))
-    return subject, atlas, [subject.play(Walk(rng, subject.cast, atlas, number), DirectStage) for number in numbers]
+    place_map = PlaceMap(Sampler(rng))
+    return (
+        subject,
+        place_map,
+        [subject.play(Walk(rng, subject.cast, place_map, number), DirectStage) for number in numbers],
+    )
 
 
 def outcomes(story):
@@ -81,19 +85,21 @@ def test_direct_stage_needs_a_fraction_of_the_work():
     ids=["quorum", "logged", "strict"],
 )
 def test_survey_finds_the_commit_points(factory, fops):
-    _, atlas, _ = walked(factory, SURVEYS[:1])
+    _, place_map, _ = walked(factory, SURVEYS[:1])
 
-    assert {fop for fop, *_ in atlas.commits} == fops
+    assert {fop for fop, *_ in place_map.commits} == fops
 
 
 @pytest.mark.nightly
 def test_walks_use_the_whole_vocabulary():
-    _, atlas, stories = walked(lambda disks: disks[0], range(130), copies=1)
+    _, place_map, stories = walked(lambda disks: disks[0], range(130), copies=1)
 
     lines = [line for story in stories for line in story.scene]
     waiting = {(line.trigger.when, line.does) for line in lines if line.trigger}
     assert waiting == {(when, does) for when, faults in TRIGGERED.items() for does in faults}
-    assert {line.trigger.fop for line in lines if line.trigger} >= atlas.calls.keys() - {"readdir"}  # only rmdir lists
+    assert {line.trigger.fop for line in lines if line.trigger} >= place_map.calls.keys() - {
+        "readdir"
+    }  # only rmdir lists
     assert {line.does for line in lines} >= {*OPERATIONS, "retries", "short", "evicts", "full", "clock"}
     assert {line.what for line in lines if line.does == "power"} == {"", *PARTIAL_LOSSES}
 
@@ -175,11 +181,11 @@ def test_retry_loop_without_a_pause_lets_time_pass(monkeypatch):
     assert story.played.done[0].acked
 
 
-def test_dice_draw_a_series_as_often_as_its_probability_says():
-    dice, hits = Dice(random.Random(0)), 0
+def test_sampler_draws_a_series_as_often_as_its_probability_says():
+    sampler, hits = Sampler(random.Random(0)), 0
     for _ in range(1000):
-        dice.begin_series()
-        hits += dice.happens(0.5) and dice.happens(0.2) and dice.happens(0.3)
+        sampler.begin_series()
+        hits += sampler.happens(0.5) and sampler.happens(0.2) and sampler.happens(0.3)
 
     assert 28 <= hits <= 32
 

@@ -24,7 +24,7 @@ from .cast import Cast, siblings_in
 from .direct import DirectStage
 from .host_faults import IN_SCENES, IN_WALKS, draw_host_scene, select
 from .outcomes import Done, Violation, is_interrupted, wrong
-from .places import Atlas, Dice
+from .places import PlaceMap, Sampler
 from .scene import (
     CLIENTS,
     DESTROYED,
@@ -345,12 +345,12 @@ class Subject:
         """Yield played scenes without end. Each violation has occurred over the network."""
         cast = self.cast if "remove" in self._methods() else attrs.evolve(self.cast, changes=("put",))
         rng = random.Random(seed)
-        atlas = Atlas(Dice(rng))
+        place_map = PlaceMap(Sampler(rng))
         kinds = [kind for kind in cast.host_faults if kind not in IN_WALKS]
         host_faults = cycle(rng.sample(kinds, len(kinds)))
         yield self.play(_every_operation(cast))
         for number in count():
-            walk = Walk(rng, cast, atlas, number)
+            walk = Walk(rng, cast, place_map, number)
             try:
                 story = self.play(walk, DirectStage)
             except Exception as error:  # if the stack raises it over the network too, that ends the search

@@ -18,7 +18,7 @@ import attrs
 
 from ..runtime.loop import now
 from .cast import Cast
-from .places import FAILURES, HOLDS, KILLED, NEEDS, Atlas, Mishap, Place, Target, draw, draw_mishap
+from .places import FAILURES, HOLDS, KILLED, NEEDS, CallFault, Place, PlaceMap, Target, draw, draw_fault
 from .scene import CHANGING_FOPS, IDLES, OF_CONNECTIONS, PARTIAL_LOSSES, UNDONE_BY, WRITEBACK, WRITES, Line, Trigger
 from .stage import WAIT_SECONDS, Script, Stage
 
@@ -31,11 +31,11 @@ DAMAGING = ("power", "evicts", "short", WRITEBACK)
 """The faults after which a disk may lack what a client has in its cache."""
 
 
-class Blow(NamedTuple):
-    """A mishap at one pass of a place. The victims and survivors are subtrees."""
+class Hit(NamedTuple):
+    """A fault at one pass of a place. The victims and survivors are subtrees."""
 
     place: Place
-    mishap: Mishap
+    fault: CallFault
     victims: Sequence[str]
     survivors: Sequence[str]
 
@@ -54,29 +54,31 @@ class Watch:
     """Whether the hazard also applies to common places, which no target reaches in the background."""
     trace: list[Place] = attrs.field(factory=list)
     """The places that the operation has passed."""
-    struck: list[Blow] = attrs.field(factory=list)
+    struck: list[Hit] = attrs.field(factory=list)
     passes: Counter[tuple[str, Place, str]] = attrs.field(factory=Counter)
     """The calls by client, place and disk."""
-    blows: dict[tuple[str, Place, int], Blow | None] = attrs.field(factory=dict)
+    hits: dict[tuple[str, Place, int], Hit | None] = attrs.field(factory=dict)
     """The decision for each pass."""
 
     @property
     def is_held(self) -> bool:
-        return any(blow.mishap.holds for blow in self.struck)
+        return any(hit.fault.holds for hit in self.struck)
 
 
 class Director:
-    """`subtrees` are the units that a blow hits. Only if the scene `tears` may a fault leave a part of a write."""
+    """`subtrees` are the units that fail together. Only if the scene `tears` may a fault leave a part of a write."""
 
     stage: Stage
 
-    def __init__(self, rng: random.Random, cast: Cast, atlas: Atlas, subtrees: Sequence[str], tears: bool) -> None:
-        self._rng, self._cast, self._atlas, self._subtrees, self._tears = rng, cast, atlas, subtrees, tears
+    def __init__(
+        self, rng: random.Random, cast: Cast, place_map: PlaceMap, subtrees: Sequence[str], tears: bool
+    ) -> None:
+        self._rng, self._cast, self._place_map, self._subtrees, self._tears = rng, cast, place_map, subtrees, tears
         self.lines: list[Line] = []
         self.faults: list[Line] = []
         """The faults that have not ended."""
         self.offline: Sequence[str] = ()
-        """The subtrees that a blow leaves out."""
+        """The subtrees that a fault at a call leaves out."""
         self.hazard = 0.0
         """That of the calls which follow an event."""
         self.watch = Watch(0.0)
@@ -119,8 +121,8 @@ class Director:
             return False
         return does not in NEEDS or NEEDS[does] in self._cast.host_faults
 
-    def allowed(self, mishaps: Mapping[Mishap, float]) -> dict[Mishap, float]:
-        return {each: share for each, share in mishaps.items() if self.may_use(each.does)}
+    def allowed(self, faults: Mapping[CallFault, float]) -> dict[CallFault, float]:
+        return {each: share for each, share in faults.items() if self.may_use(each.does)}
 
     # --- time and operations ------------------------------------------------------------------------------------------
 
@@ -135,7 +137,7 @@ class Director:
         self._calls.clear()
         self.lines.append(line := attrs.evolve(line, seconds=self._now))
         self.watch, watch.client = watch, line.who
-        self._atlas.operations += 1
+        self._place_map.operations += 1
         self._scripts[line.who].add(line, self.stage.values.add(line, digits=3) if line.does in WRITES else None)
         await self.wait([line.who], patience)
         watch.client, watch.target = "", None
@@ -175,7 +177,7 @@ class Director:
 
     async def start(self, does: str, victims: Sequence[str], clients: Sequence[str] = ()) -> None:
         """Begin a fault of these subtrees, or of their connections to these clients."""
-        fop = self._atlas.draw_fop(self._rng) if does == "fails" else ""
+        fop = self._place_map.draw_fop(self._rng) if does == "fails" else ""
         for disk in "".join(victims):
             if does in OF_CONNECTIONS:
                 self.faults += [await self.add(client, does, disk) for client in clients]
@@ -201,25 +203,25 @@ class Director:
         self._calls[client, disk, fop] += 1
         if client not in self._scripts:  # the server has made the call itself
             return
-        watch, atlas, place = self.watch, self._atlas, self._atlas.place_of(fop)
+        watch, place_map, place = self.watch, self._place_map, self._place_map.place_of(fop)
         if disk in self._changers:
             self._attribute_change(disk)
         if fop in CHANGING_FOPS:
             self._changers[disk] = place
-        atlas.calls[fop] += 1
+        place_map.calls[fop] += 1
         if not self._scripts[client].is_running:
-            atlas.background_calls[fop] += 1
+            place_map.background_calls[fop] += 1
         number = watch.passes[client, place, disk] = watch.passes[client, place, disk] + 1
-        if (client, place, number) in watch.blows:
-            blow = watch.blows[client, place, number]
+        if (client, place, number) in watch.hits:
+            hit = watch.hits[client, place, number]
         else:
             place.passes += 1
-            blow = watch.blows[client, place, number] = self._decide(client, place, disk)
+            hit = watch.hits[client, place, number] = self._decide(client, place, disk)
         place.calls += 1
-        if blow is not None and any(disk in victim for victim in blow.victims):
-            self._strike(blow, client, disk)
+        if hit is not None and any(disk in victim for victim in hit.victims):
+            self._strike(hit, client, disk)
 
-    def _decide(self, client: str, place: Place, disk: str) -> Blow | None:
+    def _decide(self, client: str, place: Place, disk: str) -> Hit | None:
         """Decide on a pass of a place. `disk` is the first that it calls."""
         watch, target = self.watch, self.watch.target
         if client == watch.client:
@@ -227,39 +229,39 @@ class Director:
             if target is not None and target.where in (place, place.kin):
                 watch.target = target._replace(passes=target.passes - 1) if target.passes else None
                 if not target.passes:
-                    return self._draw_blow(place, disk, target.mishap, target.hits_all)
-        is_exposed = len(watch.struck) < 2 and (watch.hits_any_place or self._atlas.is_rare(place))
-        if not is_exposed or self._rng.random() >= watch.hazard * self._atlas.chance_of_hit(place):
+                    return self._draw_hit(place, disk, target.fault, target.hits_all)
+        is_exposed = len(watch.struck) < 2 and (watch.hits_any_place or self._place_map.is_rare(place))
+        if not is_exposed or self._rng.random() >= watch.hazard * self._place_map.chance_of_hit(place):
             return None
         may_hold = watch.may_hold and client == watch.client and not watch.struck
         watch.target = None
-        mishap = draw_mishap(self._rng, self.allowed(FAILURES | HOLDS if may_hold else FAILURES), [place.fop])
-        return mishap and self._draw_blow(place, disk, mishap)
+        fault = draw_fault(self._rng, self.allowed(FAILURES | HOLDS if may_hold else FAILURES), [place.fop])
+        return fault and self._draw_hit(place, disk, fault)
 
-    def _draw_blow(self, place: Place, disk: str, mishap: Mishap | None, hits_all: bool = False) -> Blow:
-        """Choose the victims of a pass, and without a `mishap` also a way to cut the operation short."""
+    def _draw_hit(self, place: Place, disk: str, fault: CallFault | None, hits_all: bool = False) -> Hit:
+        """Choose the victims of a pass, and without a `fault` also a way to cut the operation short."""
         rng = self._rng
         online = [each for each in self._subtrees if each not in self.offline] or [*self._subtrees]
         one, most, every = 1, max(1, len(online) - 1), len(online)
-        if mishap is None:
+        if fault is None:
             # A failure before the call, on all disks that it goes to, leaves nothing undecided.
             cuts = {("before", False): 8.0, ("after", True): 1.8 if self.offline else 0.6, ("before", True): 0.7}
-            when, hits_all = self._atlas.dice.draw(cuts if place.has_many_disks else _CUTS_OF_ONE_DISK)
-            mishap = Mishap(draw(rng, {does: share for does, share in CUTS.items() if self.may_use(does)}), when)
+            when, hits_all = self._place_map.sampler.draw(cuts if place.has_many_disks else _CUTS_OF_ONE_DISK)
+            fault = CallFault(draw(rng, {does: share for does, share in CUTS.items() if self.may_use(does)}), when)
             victims = most
         else:
-            victims = rng.choice((one, one, one, one, most, every) if mishap.holds else (one, most, every))
+            victims = rng.choice((one, one, one, one, most, every) if fault.holds else (one, most, every))
         victims = every if hits_all else victims
-        place.tried[mishap] += 1
+        place.tried[fault] += 1
         rng.shuffle(online)
         if not place.has_many_disks:
             online.sort(key=lambda subtree: disk not in subtree)
-        return Blow(place, mishap, online[:victims], online[victims:])
+        return Hit(place, fault, online[:victims], online[victims:])
 
-    def _strike(self, blow: Blow, client: str, disk: str) -> None:
+    def _strike(self, hit: Hit, client: str, disk: str) -> None:
         """Arm a fault for the running call, and record its line."""
-        fop, (does, when) = blow.place.fop, blow.mishap
-        is_first = blow not in self.watch.struck
+        fop, (does, when) = hit.place.fop, hit.fault
+        is_first = hit not in self.watch.struck
         if does == KILLED and not is_first:
             return
         if does == KILLED:
@@ -277,7 +279,7 @@ class Director:
         if does == WRITEBACK:
             self.unwritten.append(disk)
         if is_first:
-            self.watch.struck.append(blow)
+            self.watch.struck.append(hit)
         self.is_damaged |= does in DAMAGING
 
     # --- unsynced changes ---------------------------------------------------------------------------------------------

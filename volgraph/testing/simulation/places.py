@@ -29,7 +29,7 @@ from .scene import CHANGING_FOPS, SHORT_FOPS, WRITEBACK
 KILLED = "killed"
 
 
-class Mishap(NamedTuple):
+class CallFault(NamedTuple):
     """What can happen to a call. `does` is an event of a scene, `WRITEBACK`, or `KILLED` for the client's death."""
 
     does: str
@@ -51,23 +51,23 @@ class Mishap(NamedTuple):
 
 FAILURES = {
     # A call fails before or after its effect, once ...
-    Mishap("sick", "before"): 3.0,
-    Mishap("sick", "after"): 1.0,
-    Mishap(KILLED, "before"): 0.4,
-    Mishap(KILLED, "after"): 0.6,
+    CallFault("sick", "before"): 3.0,
+    CallFault("sick", "after"): 1.0,
+    CallFault(KILLED, "before"): 0.4,
+    CallFault(KILLED, "after"): 0.6,
     # ... or for long.
-    Mishap("fails", "before"): 0.8,
-    Mishap("loses", "before"): 0.5,
-    Mishap("loses", "after"): 0.5,
-    Mishap("dies", "after"): 0.2,
+    CallFault("fails", "before"): 0.8,
+    CallFault("loses", "before"): 0.5,
+    CallFault("loses", "after"): 0.5,
+    CallFault("dies", "after"): 0.2,
     # It does only a part of its work.
-    Mishap("short", "before"): 1.0,
-    Mishap(WRITEBACK, "before"): 2.0,
+    CallFault("short", "before"): 1.0,
+    CallFault(WRITEBACK, "before"): 2.0,
     # What earlier calls have left unsynced is lost.
-    Mishap("power", "before"): 1.0,
-    Mishap("power", "after"): 1.0,
+    CallFault("power", "before"): 1.0,
+    CallFault("power", "after"): 1.0,
 }
-HOLDS = {Mishap("hangs", "before"): 3.0, Mishap("silent", "after"): 1.0}
+HOLDS = {CallFault("hangs", "before"): 3.0, CallFault("silent", "after"): 1.0}
 """The numbers are relative frequencies."""
 NEEDS = {
     **dict.fromkeys(("sick", "fails", "short"), HostFault.FAILED_FOP),
@@ -99,7 +99,7 @@ class Place:
     passes: int = 0
     """A pass calls each disk at most once."""
     calls: int = 0
-    tried: Counter[Mishap] = attrs.field(factory=Counter)
+    tried: Counter[CallFault] = attrs.field(factory=Counter)
 
     @property
     def has_many_disks(self) -> bool:
@@ -126,17 +126,17 @@ class Target(NamedTuple):
     """A place or a kin."""
     passes: int
     """The number of times that the operation passes there first."""
-    mishap: Mishap | None
+    fault: CallFault | None
     """None cuts the operation short, in a way that suits the place."""
     hits_all: bool = False
     """Whether every replica is a victim."""
 
     @classmethod
-    def of(cls, trace: Sequence[Hashable], at: int, mishap: Mishap | None = None, hits_all: bool = False) -> Target:
-        return cls(trace[at], trace[:at].count(trace[at]), mishap, hits_all)
+    def of(cls, trace: Sequence[Hashable], at: int, fault: CallFault | None = None, hits_all: bool = False) -> Target:
+        return cls(trace[at], trace[:at].count(trace[at]), fault, hits_all)
 
 
-class Dice:
+class Sampler:
     """Draws so that each series of choices comes up about as often as its probability says, with little variance.
 
     The choices after equal earlier ones follow a golden-ratio sequence from a random start.
@@ -163,10 +163,10 @@ class Dice:
 
 
 @attrs.define
-class Atlas:
+class PlaceMap:
     """The places of a stack, and the order in which operations pass them."""
 
-    dice: Dice
+    sampler: Sampler
     operations: int = 0
     calls: Counter[str] = attrs.field(factory=Counter)
     background_calls: Counter[str] = attrs.field(factory=Counter)
@@ -237,25 +237,25 @@ class Atlas:
         so its commits are counted by their kin.
         """
         commits = self.commits_in(trace)
-        if not commits or self.dice.happens(0.08):
+        if not commits or self.sampler.happens(0.08):
             changes = {at: 1.0 for at, place in enumerate(trace) if place.fop in CHANGING_FOPS}
-            return Target.of(trace, self.dice.draw(changes)) if changes else None
-        if needs_repair and self.dice.happens(0.8):
-            number = self.dice.draw({number: 0.55**number for number in range(len(commits))})
+            return Target.of(trace, self.sampler.draw(changes)) if changes else None
+        if needs_repair and self.sampler.happens(0.8):
+            number = self.sampler.draw({number: 0.55**number for number in range(len(commits))})
             return Target.of([place.kin for place in trace], commits[number])
         return Target.of(trace, commits[-1])
 
 
-def draw_target(rng: random.Random, trace: Sequence[Place], mishaps: Mapping[Mishap, float]) -> Target | None:
-    """Draw a fault for an operation. The mishap is drawn first, so that one which suits few places is not rare."""
-    if (mishap := draw_mishap(rng, mishaps, {place.fop for place in trace})) is None:
+def draw_target(rng: random.Random, trace: Sequence[Place], faults: Mapping[CallFault, float]) -> Target | None:
+    """Draw a fault for an operation. The fault is drawn first, so that one which suits few places is not rare."""
+    if (fault := draw_fault(rng, faults, {place.fop for place in trace})) is None:
         return None
-    (at,) = rng.choices(range(len(trace)), _coverage_weights(trace, mishap))
-    return Target.of(trace, at, mishap)
+    (at,) = rng.choices(range(len(trace)), _coverage_weights(trace, fault))
+    return Target.of(trace, at, fault)
 
 
-def draw_mishap(rng: random.Random, mishaps: Mapping[Mishap, float], fops: Collection[str]) -> Mishap | None:
-    suited = {each: share for each, share in mishaps.items() if any(map(each.suits, fops))}
+def draw_fault(rng: random.Random, faults: Mapping[CallFault, float], fops: Collection[str]) -> CallFault | None:
+    suited = {each: share for each, share in faults.items() if any(map(each.suits, fops))}
     return draw(rng, suited) if suited else None
 
 
@@ -263,10 +263,10 @@ def draw[T](rng: random.Random, shares: Mapping[T, float]) -> T:
     return rng.choices([*shares], [*shares.values()])[0]
 
 
-def _coverage_weights(trace: Sequence[Place], mishap: Mishap) -> list[float]:
-    """Prefer the places that have had this mishap least. A loop counts once."""
+def _coverage_weights(trace: Sequence[Place], fault: CallFault) -> list[float]:
+    """Prefer the places that have had this fault least. A loop counts once."""
     passes = Counter(trace)
-    return [mishap.suits(each.fop) * each.weight / (1 + each.tried[mishap]) ** 2 / passes[each] for each in trace]
+    return [fault.suits(each.fop) * each.weight / (1 + each.tried[fault]) ** 2 / passes[each] for each in trace]
 
 
 def _is_plumbing(frame: FrameType) -> bool:

@@ -21,10 +21,10 @@ from typing import NamedTuple
 import attrs
 
 from .cast import Cast
-from .director import RECONNECT_SECONDS, Blow, Director, Watch, waits_for_call
+from .director import RECONNECT_SECONDS, Director, Hit, Watch, waits_for_call
 from .host_faults import SKEWS
 from .outcomes import Done
-from .places import FAILURES, HOLDS, Atlas, Mishap, Place, Target, draw, draw_target
+from .places import FAILURES, HOLDS, CallFault, Place, PlaceMap, Target, draw, draw_target
 from .scene import DESTROYED, ERASURES, OF_CONNECTIONS, OPERATIONS, RETRIES, UNLINKED, WRITES, Line
 from .stage import Played, Stage
 
@@ -145,8 +145,14 @@ class _Over(Exception):
 class Walk:
     """One scene of a search. `number` counts the walks; the first are short, so that a plain bug is found quickly."""
 
-    def __init__(self, rng: random.Random, cast: Cast, atlas: Atlas, number: int) -> None:
-        self._rng, self._cast, self._atlas, self._dice, self._number = rng, cast, atlas, atlas.dice, number
+    def __init__(self, rng: random.Random, cast: Cast, place_map: PlaceMap, number: int) -> None:
+        self._rng, self._cast, self._place_map, self._sampler, self._number = (
+            rng,
+            cast,
+            place_map,
+            place_map.sampler,
+            number,
+        )
         self._siblings = rng.choice((cast.groups[0], rng.choice(cast.groups))) if number else cast.groups[0]
         self._subtrees = self._siblings.subtrees
         self._may_destroy = cast.survives_loss or self._siblings.survive_loss
@@ -158,7 +164,7 @@ class Walk:
             tears, sizes = False, [0]
         elif number % 12 == 7:
             self._episodes, sizes = rng.randint(1, 2), [0, *LARGE_KIB]
-        self._director = Director(rng, cast, atlas, self._subtrees, tears)
+        self._director = Director(rng, cast, place_map, self._subtrees, tears)
         self._keys = _Keys(rng, cast, sizes, tears)
         self.lines = self._director.lines
 
@@ -195,7 +201,7 @@ class Walk:
 
     async def _survey(self) -> None:
         """Find the commit point of each kind of change, by a binary search among the places that it passes."""
-        mishap = Mishap("sick" if self._director.may_use("sick") else "loses", "before")
+        fault = CallFault("sick" if self._director.may_use("sick") else "loses", "before")
         for does in (does for does in ("put", "replace", "remove") if does in self._cast.changes):
             change = Line(0, self._client, does, next(self._keys.unused))
             await self._operate(attrs.evolve(change, does="put"))
@@ -205,7 +211,7 @@ class Walk:
                 if not places:
                     break
                 middle = len(places) // 2
-                failed, read = await self._try(change, Target.of(trace, places[middle], mishap, hits_all=True))
+                failed, read = await self._try(change, Target.of(trace, places[middle], fault, hits_all=True))
                 if read is None:
                     continue
                 if failed.acked:  # the stack can do without that call
@@ -215,7 +221,7 @@ class Walk:
                 else:
                     commit, places = trace[places[middle]], places[middle + 1 :]
             if commit is not None and not places:
-                self._atlas.commits[commit.kin] += 1
+                self._place_map.commits[commit.kin] += 1
 
     async def _try(self, change: Line, target: Target) -> tuple[Done, Done | None]:
         """Return a change with a fault at the target, and the read that follows, or None if either went wrong."""
@@ -259,9 +265,9 @@ class Walk:
         return Watch(hazard * self._hazard * self._chaos)
 
     async def _episode(self) -> None:
-        rng, dice, keys, cuts = self._rng, self._dice, self._keys, 0
-        dice.begin_series()
-        step: Step | None = dice.draw(FIRST_STEPS)
+        rng, sampler, keys, cuts = self._rng, self._sampler, self._keys, 0
+        sampler.begin_series()
+        step: Step | None = sampler.draw(FIRST_STEPS)
         self._is_chain = step is Step.CUT
         self._director.hazard = self._watch(1.0).hazard
         self._touched.clear()
@@ -274,8 +280,8 @@ class Walk:
         while step is not None:
             await (self._lag() if step is Step.LAG else self._hit(step))
             cuts += step is Step.CUT
-            step = None if cuts >= 3 and dice.happens(0.8) else dice.draw(NEXT_STEPS[step])
-        if self._atlas.repairs_in_background and dice.happens(0.4):
+            step = None if cuts >= 3 and sampler.happens(0.8) else sampler.draw(NEXT_STEPS[step])
+        if self._place_map.repairs_in_background and sampler.happens(0.4):
             await self._rest()
         await self._probe()
 
@@ -298,7 +304,7 @@ class Walk:
         gets = 0.55 if self._ahead else 0.1
         await self._change_view(0.3 if step is Step.FAIL else 0.12)
         line = self._draw_operation(gets, 0.9)
-        if step is Step.CUT and line.does == "get" and not self._atlas.commits_in(self._draw_trace(line)):
+        if step is Step.CUT and line.does == "get" and not self._place_map.commits_in(self._draw_trace(line)):
             line = self._keys.draw_change(line.who)
         watch = await self._operate(line, self._aim(line, step, hazard=1.0))
         if watch.is_held:
@@ -308,10 +314,10 @@ class Walk:
     def _aim(self, line: Line, step: Step, hazard: float) -> Watch:
         watch, trace = self._watch(hazard), self._draw_trace(line)
         if step is Step.CUT:
-            watch.target = self._atlas.draw_commit(trace, needs_repair=bool(self._ahead))
+            watch.target = self._place_map.draw_commit(trace, needs_repair=bool(self._ahead))
         else:
-            mishaps = self._director.allowed(HOLDS if step is Step.HOLD else FAILURES)
-            watch.target = draw_target(self._rng, trace, mishaps)
+            faults = self._director.allowed(HOLDS if step is Step.HOLD else FAILURES)
+            watch.target = draw_target(self._rng, trace, faults)
         watch.may_hold = True
         return watch
 
@@ -328,16 +334,16 @@ class Walk:
             await self._operate(Line(0, last.client, RETRIES), self._watch(0.3))
         await self._may_lose_power()
 
-    def _is_intact(self, last_blows: Sequence[Blow]) -> bool:
+    def _is_intact(self, last_hits: Sequence[Hit]) -> bool:
         """Return whether all operations have succeeded, and only the last has met failed calls.
 
         After a power loss or an interrupted change, a file may need all replicas.
         """
         done, lines = self._director.stage.done, self.lines
         has_lost_power = any(line.does == "power" for line in lines)
-        has_earlier_blow = any(line.trigger and line.seconds < done[-1].called - 0.002 for line in lines)
-        has_only_failed_calls = all(blow.mishap.does in ("sick", "loses") for blow in last_blows)
-        return all(each.acked for each in done) and has_only_failed_calls and not (has_lost_power or has_earlier_blow)
+        has_earlier_hit = any(line.trigger and line.seconds < done[-1].called - 0.002 for line in lines)
+        has_only_failed_calls = all(hit.fault.does in ("sick", "loses") for hit in last_hits)
+        return all(each.acked for each in done) and has_only_failed_calls and not (has_lost_power or has_earlier_hit)
 
     async def _rest(self) -> None:
         """Give the stack time for a repair in the background, which may fail."""
@@ -392,7 +398,7 @@ class Walk:
         rng, director = self._rng, self._director
         unsynced = {disk: places for disk in self._cast.disks if (places := director.unsynced_places(disk))}
         authors = dict.fromkeys(place for own in unsynced.values() for place in own)
-        chance = 0.01 + self._atlas.chance_of_loss(authors, director.stage.done[-1].acked)
+        chance = 0.01 + self._place_map.chance_of_loss(authors, director.stage.done[-1].acked)
         if rng.random() >= chance * self._chaos:
             return False
         disks = [*unsynced] or [*self._cast.disks]
@@ -424,17 +430,17 @@ class Walk:
 
     def _draw_reader(self, chance_of_same: float) -> str:
         others = [each for each in self._cast.clients if each != self._client]
-        return self._client if not others or self._dice.happens(chance_of_same) else self._rng.choice(others)
+        return self._client if not others or self._sampler.happens(chance_of_same) else self._rng.choice(others)
 
     def _draw_views(self) -> list[Sequence[str]]:
         """Return the subtrees that are offline in each read of a probe."""
         rng, offline, total = self._rng, [*self._director.offline], len(self._subtrees)
         views: list[Sequence[str]] = [[each] for each in self._draw_subtrees(total)] if total > 1 else []
         views.insert(rng.randrange(len(views) + 2), [])
-        may_agree = any(blow.mishap.when == "after" for blow in self._director.watch.struck)  # on a failed change
-        if offline and (may_agree or self._dice.happens(0.4)):
+        may_agree = any(hit.fault.when == "after" for hit in self._director.watch.struck)  # on a failed change
+        if offline and (may_agree or self._sampler.happens(0.4)):
             views = [offline, *(view for view in views if view != offline)]
-        elif self._dice.happens(0.45):
+        elif self._sampler.happens(0.45):
             views.sort(key=lambda view: not view or view[0] not in self._ahead)
         if total > 2 and rng.random() < 0.08:  # a minority must refuse, or be right
             views.insert(may_agree or rng.randrange(2), self._draw_subtrees(total - 1, self._ahead))
@@ -461,7 +467,7 @@ class Walk:
         error = self._director.stage.done[-1].error
         if not error or watch.struck or 2 * len(offline) > len(self._subtrees):
             return watch
-        if rng.random() * math.sqrt(self._atlas.count((error, len(offline)))) > 3:  # it may always fail like this
+        if rng.random() * math.sqrt(self._place_map.count((error, len(offline)))) > 3:  # it may always fail like this
             return watch
         if self._cast.survives_loss and offline and rng.random() < 0.5:
             await self._destroy_after_recovery(rng.choice("".join(offline)))
@@ -491,7 +497,7 @@ class Walk:
     def _draw_operation(self, gets: float, same_key: float) -> Line:
         """`gets` is the chance of a get, and `same_key` that of the current key in a change."""
         rng, keys, client = self._rng, self._keys, self._rng.choice(self._cast.clients)
-        if self._dice.happens(gets):
+        if self._sampler.happens(gets):
             return Line(0, client, "get", keys.current)
         key = keys.current if rng.random() < same_key else keys.draw_other()
         return keys.draw_change(self._client if rng.random() < 0.4 else client, key)
@@ -509,7 +515,7 @@ class Walk:
         if done is None or director.is_busy(line.who):
             return watch
         if done.acked and not watch.struck:
-            self._atlas.add_trace(situations, watch.trace)
+            self._place_map.add_trace(situations, watch.trace)
         if done.acked or watch.struck or done.does != "get":
             self._interrupted[done.key] = not done.acked
         survivors = watch.struck[0].survivors if watch.struck else ()
@@ -524,7 +530,7 @@ class Walk:
         return [(kind, self._situation, details), (kind, self._situation), (kind, any(self._situation)), kind]
 
     def _draw_trace(self, line: Line) -> Sequence[Place]:
-        return self._atlas.draw_trace(self._rng, self._situations(line))
+        return self._place_map.draw_trace(self._rng, self._situations(line))
 
     # --- outages ------------------------------------------------------------------------------------------------------
 
@@ -534,7 +540,7 @@ class Walk:
 
     async def _change_view(self, chance_of_outage: float) -> None:
         """Choose the replicas that the next operation reaches. Some may also make all their calls short."""
-        rng, dice, director, total = self._rng, self._dice, self._director, len(self._subtrees)
+        rng, sampler, director, total = self._rng, self._sampler, self._director, len(self._subtrees)
         minority = min(rng.randint(1, max(1, (total - 1) // 2)), total - 1)
         behind = [each for each in self._subtrees if each not in self._ahead]
         kinds = CHEAP_OUTAGES if self._is_chain else OUTAGES
@@ -542,9 +548,9 @@ class Walk:
             await self._outage(self._draw_subtrees(rng.randint(total // 2 + 1, total)), MAJORITY_OUTAGES)
         elif self._ahead and behind:
             views = self._draw_subtrees(minority, self._ahead), self._draw_subtrees(minority, behind), director.offline
-            await self._outage([*views, ()][dice.draw({0: 7.5, 1: 1.0, 2: 0.3, 3: 1.2})], kinds)
+            await self._outage([*views, ()][sampler.draw({0: 7.5, 1: 1.0, 2: 0.3, 3: 1.2})], kinds)
         else:
-            await self._outage(self._draw_subtrees(minority) if dice.happens(chance_of_outage) else (), kinds)
+            await self._outage(self._draw_subtrees(minority) if sampler.happens(chance_of_outage) else (), kinds)
         if director.may_use("short") and rng.random() < 0.25 * self._chaos:
             await director.start("short", self._draw_subtrees(rng.choice((1, total))))
 
