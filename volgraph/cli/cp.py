@@ -31,6 +31,7 @@ from ..copy.copy import CopyCount, InsideBrick, Written
 from ..copy.trees import Identity, VolumeReader, VolumeTree, bytes_in, identity_of
 from ..text import SpecWords, human
 from ..vfs.bricks import bricks_of
+from ..vfs.file_ops import READ
 from ..volume import Volume
 from .common import (
     NOT_MADE,
@@ -87,12 +88,13 @@ class OneCopy(VolumeTree):
 
     @asynccontextmanager
     async def reading(self, path: str, follow: bool) -> AsyncIterator[VolumeReader]:
-        async with VolumeTree.reading(self, path, follow) as reader:
-            if not reader.size and (place := await link_file_target(self.volume.graph.top, Loc(reader.file._fd.gfid))):
+        async with await self.volume._open(path, READ, 0, follow) as file:
+            reader = await self._reader_of(file)
+            if not reader.size and (place := await link_file_target(self.volume.graph.top, Loc(file._fd.gfid))):
                 fact = f"{self.volume.graph.top.name} has only a link to this file, which is stored on {place}"
                 error = OSError(errno.ENODATA, fact, self.named(path))
                 raise with_remedies(error, [Remedy(f"read it with --copy {place}")])
-            if self.mirrors and await self._may_be_part(reader.file._fd.gfid):
+            if self.mirrors and await self._may_be_part(file._fd.gfid):
                 self.parts += 1
                 fact = f"{self.named(path)}: {self.volume.graph.top.name} may have only a part of this file"
                 report(fact, [Remedy("check it, or read it from another replica")])

@@ -661,7 +661,7 @@ def naming(path: str) -> Iterator[None]:
 
 # --- volumes ----------------------------------------------------------------------------------------------------------
 
-READ, WRITE, NEW = Mode.parse("rb"), Mode.parse("wb"), Mode.parse("xb")
+WRITE, NEW = Mode.parse("wb"), Mode.parse("xb")
 OVER = Mode(readable=False, writable=True, create=True, exclusive=False, truncate=False, append=False)
 
 
@@ -693,6 +693,23 @@ class VolumeReader:
 
     async def xattrs(self) -> Mapping[str, bytes]:
         return await self.file.xattrs()
+
+
+@define
+class WholeReader:
+    """A small file without holes, which has been read without an open."""
+
+    contents: bytes
+    all_xattrs: Mapping[str, bytes]
+
+    async def read(self, size: int, offset: int) -> Buffer:
+        return self.contents[offset : offset + size]
+
+    async def data_after(self, offset: int) -> tuple[int, int] | None:
+        return (offset, len(self.contents)) if offset < len(self.contents) else None
+
+    async def xattrs(self) -> Mapping[str, bytes]:
+        return self.all_xattrs
 
 
 @define
@@ -767,12 +784,19 @@ class VolumeTree:
         return await self.volume._getxattr(path, None, follow)
 
     @asynccontextmanager
-    async def reading(self, path: str, follow: bool) -> AsyncIterator[VolumeReader]:
-        async with await self.volume._open(path, READ, 0, follow) as file:
-            size = (await file.stat()).st_size
-            if not size:
-                await self._require_bytes(file._fd.gfid)
-            yield VolumeReader(file, size)
+    async def reading(self, path: str, follow: bool) -> AsyncIterator[Reader]:
+        found = await self.volume._read_or_open(path, follow)
+        if not isinstance(found, File):
+            yield WholeReader(*found)
+            return
+        async with found as file:
+            yield await self._reader_of(file)
+
+    async def _reader_of(self, file: File) -> VolumeReader:
+        size = (await file.stat()).st_size
+        if not size:
+            await self._require_bytes(file._fd.gfid)
+        return VolumeReader(file, size)
 
     async def _require_bytes(self, gfid: Gfid) -> None:
         """Raise ENODATA if the volume is one replica of a mirror, opened alone, and only an arbiter for this file."""
