@@ -167,11 +167,14 @@ class Tasks:
                 if work is not None:
                     discard(work)
 
-    def start[R](self, work: Coroutine[Any, Any, R]) -> ReplyFuture[R]:
+    def start[R](self, work: Coroutine[Any, Any, R], eager: bool = False) -> ReplyFuture[R]:
         """Run a coroutine in the background, and return the future of its result.
 
         The future fails with ENOTCONN if the work is cancelled, either because the graph closes or because an asyncio
         application cancels all tasks of its loop.
+
+        On asyncio, `eager` work runs within this call until it first suspends. If it never does, the event loop is not
+        involved. The caller must tolerate that as it would an `await`.
         """
         if self._workers is None:
             discard(work)
@@ -186,7 +189,13 @@ class Tasks:
             self._start_on_trio(work, future)
             return future
         steps = _Steps(self._run(work, future))
-        task = self._loop.create_task(steps)  # costs a third of a task in anyio's group
+        if eager:
+            task = asyncio.Task(steps, loop=self._loop, eager_start=True)  # a task factory may lack the argument
+            if task.done():
+                self._ended(task.cancel, work, future)
+                return future
+        else:
+            task = self._loop.create_task(steps)  # costs a third of a task in anyio's group
         self._cancel_work[task.cancel], self._steps[task] = work, steps
         task.add_done_callback(partial(self._task_ended, work, future))
         return future

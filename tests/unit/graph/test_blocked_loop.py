@@ -115,3 +115,19 @@ async def test_task_factory_may_wrap_the_work():
         assert tasks._step_now()
         loop.call_later(0.001, reply.resolve, 1)
         assert await total == 1
+
+
+async def test_eager_work_runs_in_its_own_task_until_it_suspends():
+    async def work(reply):
+        seen.append(asyncio.current_task())
+        return await reply
+
+    seen, ready, late = [], ReplyFuture(), ReplyFuture()
+    ready.resolve(1)
+    async with Tasks() as tasks:
+        assert tasks.start(work(ready), eager=True).result() == 1
+        waiting = tasks.start(work(late), eager=True)
+        assert len({*seen, asyncio.current_task()}) == 3
+        asyncio.get_running_loop().call_soon(late.resolve, 2)
+        await tasks.finish()
+        assert waiting.result() == 2

@@ -125,7 +125,7 @@ class InlineTasks(Tasks):
         super().__init__()
         self._waiting: list[Coroutine[Any, Any, None]] = []
 
-    def start[R](self, work: Coroutine[Any, Any, R]) -> ReplyFuture[R]:
+    def start[R](self, work: Coroutine[Any, Any, R], eager: bool = False) -> ReplyFuture[R]:
         future: ReplyFuture[R] = ReplyFuture()
         try:
             future.resolve(run_inline(work, CHECKPOINTS_MAX if has_event_loop() else 0))
