@@ -41,6 +41,7 @@ from benchmarks.deployed.maintenance import MAINTENANCE, maintenance
 from benchmarks.deployed.recovery import RECOVERY, recovery
 from benchmarks.deployed.turns import DEPLOYED, checkout_directory, deployed
 from benchmarks.measure import FULL, QUICK, Scale
+from benchmarks.sweep.table import SWEEP, add_options, sweep
 from benchmarks.tables import Table, as_text, write_json
 
 ASYNC: dict[str, Callable[[Scale], Awaitable[Table]]] = {
@@ -73,21 +74,20 @@ SIMULATED: dict[str, Callable[[Scale], Table]] = {
 """These run their own event loops, mostly simulated ones."""
 CALLS = {calls.PUT: calls.put, calls.LOCAL: calls.local}
 DEPLOYMENTS = {DEPLOYED: deployed, MAINTENANCE: maintenance, RECOVERY: recovery}
-WITH_BASELINE = CALLS | DEPLOYMENTS
-TABLES = [*CALLS, DEPLOYED, MAINTENANCE, *ASYNC, *SIMULATED, RECOVERY]
+WITH_BASELINE = (SWEEP, *CALLS, *DEPLOYMENTS)
+TABLES = [SWEEP, *CALLS, DEPLOYED, MAINTENANCE, *ASYNC, *SIMULATED, RECOVERY]
 """The last takes longer than all others together."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     options = _options(arguments)
     logging.disable(logging.WARNING)  # several tables take replicas offline on purpose
-    scale = QUICK if options.quick else FULL
     machine = f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}"
     print(f"{platform.node()}: Python {platform.python_version()} with {options.loop}, {machine}")
     print("best and median turn, and the best by the other clock; ratio: best to best, and the median of the pairs\n")
     began = time.monotonic()
     tables = []
-    for table in _tables(scale, options.only or TABLES, options.loop, options.baseline):
+    for table in _tables(options):
         tables.append(table)
         print(as_text(table), flush=True)
         if options.json is not None:  # after each table, so that an interrupted run keeps them
@@ -97,13 +97,19 @@ def main(arguments: Sequence[str] | None = None) -> int:
     missed = [f"{table.name}: {row.name}" for table in tables for row in table.rows if row.met is False]
     for name in missed:
         print(f"MISSED in {name}")
+    failed = [f"{table.name}: {row.name}: {row.failure}" for table in tables for row in table.rows if row.failure]
+    for failure in failed:
+        print(f"FAILED in {failure}")
     print(f"{time.monotonic() - began:.0f} s")
-    return 1 if missed and not options.quick else 0
+    return 1 if failed or (missed and not options.quick) else 0
 
 
-def _tables(scale: Scale, wanted: Sequence[str], loop: str, baseline: Path | None) -> Iterator[Table]:
-    for name in wanted:
-        if name in CALLS:
+def _tables(options: argparse.Namespace) -> Iterator[Table]:
+    scale, loop, baseline = QUICK if options.quick else FULL, options.loop, options.baseline
+    for name in options.only or TABLES:
+        if name == SWEEP:
+            yield from sweep(options)
+        elif name in CALLS:
             yield from CALLS[name](scale, baseline, loop)
         elif name in DEPLOYMENTS:
             yield from DEPLOYMENTS[name](scale, baseline)
@@ -123,8 +129,9 @@ def _options(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--json", type=Path, metavar="FILE", help="write every turn of every row to FILE too")
     about = f"also time the volgraph of this checkout, in the tables {', '.join(WITH_BASELINE)}"
     parser.add_argument("--baseline", type=checkout_directory, metavar="DIR", help=about)
+    add_options(parser)
     options = parser.parse_args(arguments)
-    if options.baseline and WITH_BASELINE.keys().isdisjoint(options.only or TABLES):
+    if options.baseline and set(WITH_BASELINE).isdisjoint(options.only or TABLES):
         parser.error(f"--baseline needs one of the tables {', '.join(WITH_BASELINE)}")
     return options
 

@@ -19,7 +19,8 @@ class Row:
     """One result: times for volgraph and its peer, or a preformatted `figure`.
 
     Only a figure that is independent of the machine has a `bound`, which is display text; `met` is None without one.
-    `not_run` is the reason for a skipped measurement.
+    `not_run` is the reason for a skipped measurement, and `failure` that for a failed one. `columns` are further
+    figures, by heading.
     """
 
     name: str
@@ -30,6 +31,8 @@ class Row:
     met: bool | None = None
     not_run: str = ""
     figure: str = ""
+    columns: dict[str, float] = attrs.field(factory=dict)
+    failure: str = ""
 
     def __attrs_post_init__(self) -> None:
         assert self.ours is None or self.met is None, "times depend on the machine, so they get no verdict"
@@ -63,10 +66,11 @@ class Table:
 
 def as_text(table: Table) -> str:
     other = "wall" if table.clock == "cpu" else "cpu"
-    cells = [tuple(heading.format(other=other) for heading in HEADINGS)]
-    cells += [_cells(table, row) for row in table.rows]
-    widths = [max(len(line[column]) for line in cells) for column in range(len(HEADINGS))]
-    shown = [column for column in range(len(HEADINGS)) if any(line[column] for line in cells[1:])]
+    further = dict.fromkeys(heading for row in table.rows for heading in row.columns)
+    cells = [(*(heading.format(other=other) for heading in HEADINGS), *further)]
+    cells += [(*_cells(table, row), *(_number(row.columns.get(each)) for each in further)) for row in table.rows]
+    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
+    shown = [column for column in range(len(widths)) if any(line[column] for line in cells[1:])]
     lines = [f"{table.name}: {table.about}", ""]
     for line, row in zip(cells, [None, *table.rows], strict=True):
         if row is not None and row.not_run and row.ours is None and not row.figure:
@@ -92,8 +96,14 @@ def _cells(table: Table, row: Row) -> tuple[str, ...]:
         "" if ratio is None else f"{ratio:.2f}",
         "" if paired is None else f"({paired:.2f})",
         row.bound,
-        {None: "", True: "met", False: "MISSED"}[row.met],
+        "FAILED" if row.failure else {None: "", True: "met", False: "MISSED"}[row.met],
     )
+
+
+def _number(value: float | None) -> str:
+    if value is None:
+        return ""
+    return f"{value:,.0f}" if isinstance(value, int) or value >= 100 else f"{value:.2f}"
 
 
 def _times(table: Table, series: Series | None) -> tuple[str, str, str]:
