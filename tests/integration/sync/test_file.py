@@ -256,6 +256,40 @@ def test_reusing_write_buffer_does_not_change_written_data(vol: VolumeSync) -> N
     assert vol.read_bytes("/f") == b"firstfirst"
 
 
+@on_recommended
+@pytest.mark.parametrize("mode", ["wb", "ab"])
+def test_writelines_of_a_list_takes_few_writes(vol: VolumeSync, mode: str) -> None:
+    short = [b"%d\n" % number for number in range(500)]
+    lines = [*short, bytes(BUFFER_BYTES), *short, memoryview(b"view"), b"last"]
+    with vol.profile() as profile, vol.open("/f", mode) as file:
+        file.writelines(lines)
+        assert (vol.read_bytes("/f"), file.tell()) == (b"".join(lines), file.size)
+    assert profile.snapshot()["mirror"]["writev"].calls == 5
+
+
+def test_writelines_stores_the_lines_before_an_invalid_one(vol: VolumeSync) -> None:
+    with vol.open("/f", "wb") as file, pytest.raises(TypeError):
+        file.writelines([b"one", b"two", "text", b"never"])
+    assert vol.read_bytes("/f") == b"onetwo"
+
+
+def test_writelines_stores_each_line_of_a_generator_before_it_asks_for_the_next(vol: VolumeSync) -> None:
+    with vol.open("/f", "wb") as file:
+        file.writelines(b"%d" % vol.stat("/f").st_size for _ in range(3))
+    assert vol.read_bytes("/f") == b"012"
+
+
+@on_recommended
+def test_closing_a_buffered_reader_sends_no_flush(vol: VolumeSync) -> None:
+    vol.write_text("/f", "text")
+    with vol.profile() as profile, vol.open("/f", "rt") as file:
+        assert file.read() == "text"
+        raw = file.buffer.raw
+    assert "flush" not in profile.snapshot()["mirror"]
+    with pytest.raises(ValueError, match="closed file"):
+        raw.flush()
+
+
 # --- closing and finalization -----------------------------------------------------------------------------------------
 
 

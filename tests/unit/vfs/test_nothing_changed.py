@@ -222,7 +222,7 @@ async def test_refusal_inside_a_plugin_does_not_reach_its_caller(scratch):
 @pytest.mark.parametrize("method", ["write", "pwrite", "writelines"])
 def test_earlier_pieces_of_blocking_write_count(method, link):
     data = bytearray(IO_BYTES_MAX + 1)
-    args = {"write": [data], "pwrite": [data, 0], "writelines": [[b"a", b"b"]]}[method]
+    args = {"write": [data], "pwrite": [data, 0], "writelines": [[b"a", bytes(data)]]}[method]
     with volgraph.open_sync(blame_mirror("mirror", [link])) as vol:
         file = vol.open("/f", "wb")
         after_fop(vol.graph.top, "writev", link.go_down)
