@@ -34,6 +34,9 @@ class StrictVolume:
     def tree(self, name):
         return {path: each.content for path, each in self.bricks[name].image().items()}
 
+    def gfid(self, path):
+        return dict(self.bricks["a"].store.walk())[path].gfid
+
     def set_aside(self, name):
         return [contents.read(0, contents.size) for contents, _ in self.bricks[name].store.set_aside.values()]
 
