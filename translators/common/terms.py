@@ -5,6 +5,7 @@ A brick does this in one step with the read itself, so the mirror needs neither 
     key             fop                effect
     TERMS_KEY       lookup, resolve    Each directory that is searched must be listed, and meet its condition. If not,
                                        a lookup gives ESTALE and `resolve` None. `resolve` returns `TermedIatt` objects.
+                                       With `NO_CONDITIONS`, a posix brick's `resolve` checks no directory.
     SUMMARIES_KEY   lookup             The value is a series of gfids. The reply has a `Summary` of each.
 """
 
@@ -12,6 +13,7 @@ import errno
 import struct
 from collections.abc import Callable, Mapping
 from functools import lru_cache
+from stat import S_ISDIR
 from typing import NamedTuple
 
 from attrs import define, field
@@ -137,6 +139,8 @@ type Condition = Term | None
 
 _CONDITION = struct.Struct(">16sqH")  # gfid, term or -1, holders
 CONDITIONS_MAX = 2048
+NO_CONDITIONS = b""
+"""What the sole owner of a brick sends if it knows the state of the directories (rule 60)."""
 
 
 def may_search(condition: Condition, directory: Stored, name: bytes) -> bool:
@@ -190,18 +194,22 @@ class TermedIatt(Iatt):
         return TermedIatt(self.gfid, Iatt.replaced(self, **changes).st, 0, self.term, self.dirty)
 
 
+def with_term(iatt: Iatt, stored: Stored | None) -> Iatt | None:
+    """Add the state of a copy to its attributes. Return None if it has none."""
+    if stored is None:
+        return None
+    dirty = stored.dirty or stored.record.intent is not None
+    return TermedIatt(iatt.gfid, iatt.st, iatt.links_hidden, Term.of(stored.record), dirty)
+
+
 def with_terms(results: Resolved, inspect: Inspect) -> Resolved:
     """Add the state of each copy to the results of a brick's `resolve`."""
 
     def termed(iatt: Iatt) -> Iatt | None:
         try:
-            _, stored = inspect(iatt.gfid)
+            return with_term(iatt, inspect(iatt.gfid)[1])
         except OSError:  # the caller's lookup reports it
             return None
-        if stored is None:
-            return None
-        dirty = stored.dirty or stored.record.intent is not None
-        return TermedIatt(iatt.gfid, iatt.st, iatt.links_hidden, Term.of(stored.record), dirty)
 
     return [iatt if iatt is None or iatt is NO_OBJECT else termed(iatt) for iatt in results]
 
@@ -220,8 +228,9 @@ class Summary(NamedTuple):
     @classmethod
     def of(cls, iatt: Iatt, record: Record) -> Summary:
         """The size and link count of a directory depend on its brick's file system, and are left out."""
-        nlink, size = (0, 0) if iatt.is_dir else (iatt.nlink, iatt.size)
-        return cls(record.term, record.holders, nlink, size, iatt.mode, iatt.uid, iatt.gid)
+        st = iatt.st
+        nlink, size = (0, 0) if S_ISDIR(st.st_mode) else (iatt.nlink, st.st_size)
+        return cls(record.term, record.holders, nlink, size, st.st_mode, st.st_uid, st.st_gid)
 
 
 _SUMMARY = struct.Struct(">QHIQIII")  # all zeros for a copy that is missing, or has no `Stored` state

@@ -106,10 +106,10 @@ async def test_walk_skips_vanished_directory(scratch: Volume, is_file_now: bool)
 def unlistable(monkeypatch: pytest.MonkeyPatch, failing: str, code: int) -> None:
     scan = Volume._scan
 
-    async def fails(volume: Volume, path: str) -> object:
+    async def fails(volume: Volume, path: str, **options: bool) -> object:
         if path == failing:
             raise OSError(code, host.strerror(code), path)
-        return await scan(volume, path)
+        return await scan(volume, path, **options)
 
     monkeypatch.setattr(Volume, "_scan", fails)
 
@@ -133,10 +133,10 @@ async def test_walk_raises_errors_or_passes_them_to_onerror(
 async def test_rmtree_reports_a_directory_that_has_vanished(scratch: Volume, monkeypatch: pytest.MonkeyPatch) -> None:
     """It may have been renamed, and in the root no `rmdir` would notice that."""
 
-    async def move_first(volume: Volume, path: str, *args: Any) -> object:
+    async def move_first(volume: Volume, path: str, *args: Any, **options: bool) -> object:
         if path == "/moved":
             await volume.rename(path, "/elsewhere")
-        return await scan(volume, path, *args)
+        return await scan(volume, path, *args, **options)
 
     scan = Volume._scan_whole
     await scratch.mkdir("/moved")

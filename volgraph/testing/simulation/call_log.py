@@ -255,9 +255,9 @@ class RecordedVolume(Volume):
 
         return Opening(start)
 
-    async def _scan(self, path: StrPath) -> Any:
+    async def _scan(self, path: StrPath, types_only: bool = False) -> Any:
         """The listing behind `scandir` and `walk`."""
-        return await self._record(_describe(self, "scandir", [path], {}), partial(super()._scan, path))
+        return await self._record(_describe(self, "scandir", [path], {}), partial(super()._scan, path, types_only))
 
 
 @_record_public_methods

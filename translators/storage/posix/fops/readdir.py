@@ -5,13 +5,14 @@ import os
 import stat as mode_bits
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 
 from attrs import define
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Acknowledged, Call, Entries, Entry, Fd, Gfid, Loc, ReadyReply, fail
 from volgraph.graph.errors import DAMAGED, UNUSABLE
 from volgraph.graph.logs import best_effort, get_logger
-from volgraph.graph.xdata import STRICT_KEY
+from volgraph.graph.xdata import CHECKED_TYPES_KEY, STRICT_KEY
 from volgraph.translators.common.parking import PARKING_GFID, UNVERIFIED_INDEX_GFID
 from volgraph.translators.storage.base import RESERVED_IN_ROOT, check_internal
 from volgraph.translators.storage.changelog import DIRTY, INDEX_OF_GFID, blaming_keys, index_filter
@@ -87,7 +88,10 @@ class ListingFops:
                 return self._unverified(size, offset)
             if (passes := index_filter(call, slot.gfid)) is not None:
                 return ReadyReply(self._filtered_index(slot, size, offset, passes))
-            return self._reply(call, slot, self._list(slot, size, offset, ENTRY_BYTES, self._entry))
+            if call.asked(CHECKED_TYPES_KEY) is None or slot.index is not None:
+                return self._reply(call, slot, self._list(slot, size, offset, ENTRY_BYTES, self._entry))
+            build = self._checked_entry if self._may_search(call, slot) else self._untyped_entry
+            return self._reply(call, slot, self._list(slot, size, offset, ENTRY_BYTES_WITH_IATT, build))
 
     @retry_with_owner_access
     def readdirp(self, call: Call, fd: Fd, size: int, offset: int) -> Awaitable[Entries]:
@@ -96,16 +100,15 @@ class ListingFops:
         An entry has no iatt if it was added out of band and no lookup has assigned it a gfid yet, or if the caller may
         not search the directory.
         """
-
-        def full(slot: OpenDirectory, name: bytes, kind: int, number: int) -> Entry | None:
-            return self._full_entry(call, slot, name, kind, number)
-
         with self._directory(call, fd) as slot:
             if slot.gfid == UNVERIFIED_INDEX_GFID:
                 return self._unverified(size, offset)
-            may_search = not call.uid or access_checks.may_search(self.node.brick, call, slot.fd)
-            build = full if may_search and slot.gfid not in INDEX_OF_GFID else self._entry
+            has_attributes = self._may_search(call, slot) and slot.gfid not in INDEX_OF_GFID
+            build = partial(self._full_entry, call) if has_attributes else self._entry
             return self._reply(call, slot, self._list(slot, size, offset, ENTRY_BYTES_WITH_IATT, build))
+
+    def _may_search(self, call: Call, slot: OpenDirectory) -> bool:
+        return not call.uid or access_checks.may_search(self.node.brick, call, slot.fd)
 
     def _reply(self, call: Call, slot: OpenDirectory, page: Entries) -> ReadyReply[Entries]:
         """Add the state of the directory for a strict read, unless it is destroyed."""
@@ -202,6 +205,17 @@ class ListingFops:
 
     def _entry(self, slot: OpenDirectory, name: bytes, kind: int, number: int) -> Entry | None:
         return Entry(name, number, kind)
+
+    def _untyped_entry(self, slot: OpenDirectory, name: bytes, kind: int, number: int) -> Entry | None:
+        return Entry(name, number)
+
+    def _checked_entry(self, slot: OpenDirectory, name: bytes, kind: int, number: int) -> Entry | None:
+        """Build an entry for `CHECKED_TYPES_KEY`."""
+        try:
+            found = self.node.brick.find_and_repair(slot.gfid, slot.fd, name)
+        except OSError:  # the caller's readdirp decides what that means
+            return Entry(name, number)
+        return Entry(name, number, 0 if found.gfid == NULL_GFID else found.st.st_mode >> 12)
 
     def _full_entry(self, call: Call, slot: OpenDirectory, name: bytes, kind: int, number: int) -> Entry | None:
         """Build an entry with attributes, or return None if the name no longer exists.
