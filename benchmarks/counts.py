@@ -350,7 +350,7 @@ WORKLOADS: dict[str, tuple[Workload, Counts]] = {
     "8 clients read one file": (partial(many_clients, read_first), Counts(0.15, 3.3, 0)),
     "8 clients read below a changing directory": (read_below_changes, Counts(0.15, 4, 0.1)),
     "8 clients read a changing file": (read_changing_file, Counts(0.15, 4, 0.1)),
-    "8 clients fill one directory": (partial(many_clients, create), Counts(3.5, 18, 0.1)),
+    "8 clients fill one directory": (partial(many_clients, create), Counts(2.7, 9, 0.1)),
 }
 """Each workload and its bounds."""
 

@@ -6,6 +6,7 @@ Modules, in reading order:
     rules            the decisions, as pure functions
     silence          fencing of silent replicas, for `laggard-timeout`
     holds            the lock, dirty flag and terms of one object
+    series           when calls in quick succession keep a hold
     transaction      changes under several holds; this client's table of holds
     recovery         making copies equal before they are used; unfinished moves
     changes          the outcome of a change that has lost its majority
