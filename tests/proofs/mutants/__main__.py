@@ -42,6 +42,7 @@ from tests.proofs.mutants.strict import STRICT
 from tests.proofs.mutants.strict_reads import STRICT_READS
 from tests.proofs.mutants.suspects import SUSPECTS
 from tests.proofs.mutants.transactions import TRANSACTIONS
+from tests.proofs.mutants.trash import TRASH
 from tests.proofs.mutants.trees import TREES
 from tests.proofs.mutants.unreadable_blocks import UNREADABLE_BLOCKS
 from tests.proofs.mutants.unstorable import UNSTORABLE_ENTRIES
@@ -78,6 +79,7 @@ MUTANTS = tuple(
             *STEADY,
             *STRICT,
             *STRICT_READS,
+            *TRASH,
             *TREES,
             *UNREADABLE_BLOCKS,
             *UNSTORABLE_ENTRIES,

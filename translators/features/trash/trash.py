@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from contextlib import asynccontextmanager
 from fnmatch import fnmatchcase
 from functools import partial
+from itertools import pairwise
 from typing import Any, ClassVar, cast
 
 import attrs
@@ -44,12 +45,16 @@ from volgraph.graph import (
 )
 from volgraph.graph.admin import members_of
 from volgraph.graph.errors import ABSENT
+from volgraph.graph.features import features_of
 from volgraph.graph.helpers import copy_attributes
 from volgraph.graph.logs import best_effort, get_logger, ignoring
 from volgraph.graph.options import Converted, boolean, duration, retention, share, size, text, unless, words
+from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.sparse import SparseReader, write_sparse
-from volgraph.graph.xdata import ANNOUNCED_SIZE_KEY, CONTENTS_KEY
+from volgraph.graph.xdata import ANNOUNCED_SIZE_KEY, CHECK_ONLY_KEY, CONTENTS_KEY, PRE_IMAGE_KEY, SYNC_FOR_KEY
 from volgraph.translators.base import Change, ChangeHook, Files
+from volgraph.translators.common.missed_changes import expecting
+from volgraph.vfs.staging import staged_name
 
 from .clock import reading_interval, record_reading
 from .expiry import EXPIRY_SECONDS, RESERVE_BYTES, Expiry, VersionIndex, spare_bytes
@@ -91,6 +96,8 @@ CANNOT_SYNC = (errno.ENOTCONN, errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL, *FU
 NO_HARD_LINK = (errno.EPERM, errno.EOPNOTSUPP, errno.EXDEV)
 ALLOCATING_FOPS = ("create", "mknod", "mkdir", "symlink", "link", "writev", "fallocate", "zerofill", "copy_file_range")
 TRUNCATING_FOPS = ("open", "create", "truncate", "ftruncate", "setattr", "fsetattr")
+LINKING = Call(attributes=False)
+"""Root, without the attributes that would cost a mirror another lookup."""
 
 
 @attrs.define(eq=False)
@@ -98,6 +105,8 @@ class _Batch:
     """The batch that receives one user's items."""
 
     path: str
+    top: Gfid
+    """The trash directory."""
     home: Gfid
     """The user's directory."""
     ends: float
@@ -311,8 +320,8 @@ class Trash(ChangeHook, Placed):
     """By path, the records that could not be stored. They are retried when a directory above them is removed."""
     _unfinished: dict[Gfid, Fd] = attrs.field(init=False, factory=dict, repr=False)
     """The new files that have run out of space before their announced size, until another fd writes to them."""
-    _synced_home: Gfid = attrs.field(init=False, default=NULL_GFID, repr=False)
-    """The user's directory whose ancestors were synced last."""
+    _durable: dict[Gfid, None] = attrs.field(init=False, factory=dict, repr=False)
+    """The latest directories of the trash whose own entries are known to be synced."""
     _last_name_us: int = attrs.field(init=False, default=0, repr=False)
     _unchecked_bytes: int = attrs.field(init=False, default=0, repr=False)
     """How much may still be written before the free space is checked."""
@@ -486,6 +495,8 @@ class Trash(ChangeHook, Placed):
         if old is None:
             return await self._without_keeping(change, apply, "it cannot be read")
         path = change.path or f"{UNKNOWN_PATHS}/{old.gfid.text}"
+        if change.fop == "unlink":
+            apply = self._only_for(old, change, apply)
         if not self._is_wanted(change, old, path):
             reply = await apply()
         elif old.is_dir:
@@ -504,6 +515,19 @@ class Trash(ChangeHook, Placed):
         if isinstance(change.target, Fd) and (change.overwrites or not old.size):
             change.target.slots.setdefault(self, _Writer())
         return reply
+
+    def _only_for[R](self, old: Iatt, change: Change, unlink: Callable[[], Awaitable[R]]) -> Callable[[], Awaitable[R]]:
+        """Make an unlink fail with ESTALE if another client has replaced the file. The new one would not be kept."""
+        call = change.call
+        is_checked = call.internal or call.asked(PRE_IMAGE_KEY) is not None  # by a mirror or a pool above
+        if is_checked or not self._is_shared() or not features_of(self.child).conditional_rename:
+            return unlink
+        checking = call.with_xdata({**(call.xdata or {}), PRE_IMAGE_KEY: expecting(old.gfid), CHECK_ONLY_KEY: 1})
+        return cast("Callable[[], Awaitable[R]]", partial(self.child.unlink, checking, cast("Loc", change.target)))
+
+    def _is_shared(self) -> bool:
+        """Return whether other clients can change the volume without passing through this node."""
+        return any(node.remote for node in children_first(self.child))
 
     async def _without_keeping[R](self, change: Change, apply: Callable[[], Awaitable[R]], reason: str) -> R:
         reply = await apply()
@@ -536,10 +560,10 @@ class Trash(ChangeHook, Placed):
         by_copy = self._needs_copy(change, old)
         reply: R | None = None
 
-        async def put(home: Gfid, place: Loc) -> Gfid:
+        async def put(place: Loc) -> Gfid:
             nonlocal reply
             if by_copy or change.fop != "unlink" or change.from_mirror:
-                return await (self._copy if by_copy else self._link)(old, home, place)
+                return await (self._copy if by_copy else self._link)(old, place)
             assert isinstance(target, Loc)
             source = Loc(old.gfid, target.parent, target.name)
             reply = cast("R | None", await self._link_or_move(change, source, place))
@@ -554,8 +578,9 @@ class Trash(ChangeHook, Placed):
             raise
         if reply is None:
             try:
-                if change.from_put:  # the replacement is about to be synced
-                    await self._sync_item(batch, path)
+                is_copy = kept != old.gfid  # no file system orders it with the change
+                if is_copy or change.from_put:
+                    await self._sync_item(batch, path, kept)
                 reply = await apply()
             except OSError as error:
                 if not is_outcome_unknown(error) and (change.size is None or error.errno in REFUSED):
@@ -574,7 +599,7 @@ class Trash(ChangeHook, Placed):
         self._copied.pop(old.gfid, None)
         if not by_copy and old.is_file and self._is_degraded():  # a replica has gone offline during the removal
             place = Loc(parent=item.loc.parent, name=item.loc.name)
-            copy = await self._replace_by_copy(item.batch.home, old, place)
+            copy = await self._replace_by_copy(old, place)
             item = attrs.evolve(item, loc=Loc(copy, place.parent, place.name))
         if change.fop == "unlink" and isinstance(target, Loc):
             self._scratch.kept(call, target, old.gfid)
@@ -628,12 +653,15 @@ class Trash(ChangeHook, Placed):
             if item.gfid != old.gfid or (await self.child.stat(ROOT, Loc(old.gfid))).iatt.nlink > 1:
                 await self.child.unlink(ROOT, item)
 
-    async def _replace_by_copy(self, home: Gfid, old: Iatt, item: Loc) -> Gfid:
+    async def _replace_by_copy(self, old: Iatt, item: Loc) -> Gfid:
         try:
-            return await self._copy(old, home, item, replaces=True)
+            copy = await self._copy(old, item)
         except (OSError, _CannotKeep) as error:
             log.warning("%s: edits of %r on an offline replica will go to the trash: %s", self.name, item.name, error)
             return old.gfid
+        with best_effort(log):  # a power loss would only bring back the item
+            await self._sync_directory(item.parent, copy)
+        return copy
 
     async def _link_or_move(self, change: Change, source: Loc, place: Loc) -> Removed | None:
         """Give an object a name in the trash. Return the reply for its removal, or None if it still has the old name.
@@ -641,9 +669,9 @@ class Trash(ChangeHook, Placed):
         On a mirror, a link and an unlink cost half of a rename between directories. But another client of a server
         could replace the file between the two, and a pool cannot link a file whose disk is offline.
         """
-        if all(node.state is State.UP and not node.remote for node in children_first(self.child)):
+        if not self._is_shared() and all(node.state is State.UP for node in children_first(self.child)):
             try:
-                await self.child.link(ROOT, Loc(source.gfid), place)
+                await self.child.link(LINKING, Loc(source.gfid), place)
                 return None
             except OSError as error:
                 if is_outcome_unknown(error) or error.errno not in (*NO_HARD_LINK, *FULL):
@@ -651,25 +679,23 @@ class Trash(ChangeHook, Placed):
         moved = await self.child.rename(change.call_for_move(), source, place)
         return Removed(moved.pre_old_parent, moved.post_old_parent)
 
-    async def _link(self, old: Iatt, home: Gfid, place: Loc) -> Gfid:
-        try:
-            return (await self.child.link(ROOT, Loc(old.gfid), place)).iatt.gfid
-        except OSError as error:
-            if error.errno not in NO_HARD_LINK:
-                raise
+    async def _link(self, old: Iatt, place: Loc) -> Gfid:
+        with ignoring(log, *NO_HARD_LINK):
+            await self.child.link(LINKING, Loc(old.gfid), place)
+            return old.gfid
         if not old.is_file:
             raise _CannotKeep("it cannot be linked")
-        return await self._copy(old, home, place)
+        return await self._copy(old, place)
 
-    async def _copy(self, old: Iatt, home: Gfid, place: Loc, *, replaces: bool = False) -> Gfid:
-        """Copy a file with its attributes. The copy is made in `home`, and appears at `place` only when durable.
+    async def _copy(self, old: Iatt, place: Loc) -> Gfid:
+        """Copy a file with its attributes. It appears at `place` once its data is durable. The caller syncs the entry.
 
-        If it `replaces` an item, the new entry need not be durable, because a power loss would bring that item back.
+        The copy is staged beside `place`, because a move from another directory would cost a mirror several syncs.
         """
         space = await self.child.statfs(ROOT, ROOT_LOC)
         if space.blocks and min(old.size, old.blocks * 512) > space.room:
             raise fail(errno.ENOSPC, self.name)
-        temporary, fd = Loc(parent=home, name=f"{self._new_name()}.partial".encode()), Fd(flags=os.O_WRONLY)
+        temporary, fd = Loc(parent=place.parent, name=staged_name(place.name, self.seams.random)), Fd(flags=os.O_WRONLY)
         async with self._reading(old.gfid) as source:
             made = await self.child.create(self._making(), temporary, fd.flags | os.O_CREAT | os.O_EXCL, 0o600, 0, fd)
             fd.gfid = temporary.gfid = made.iatt.gfid
@@ -682,35 +708,29 @@ class Trash(ChangeHook, Placed):
                 raise
             finally:
                 self.child.release(fd)
-        try:
-            await self._sync_directory(place.parent)
-        except OSError as error:
-            if error.errno not in CANNOT_SYNC and not replaces:
-                raise
         return fd.gfid
 
-    async def _sync_item(self, batch: _Batch, path: str) -> None:
-        """Sync the directories that lead to an item."""
-        gfids = [batch.home, *(batch.directories[each] for each in ("", *prefixes(path)[:-1]))]
-        if batch.home != self._synced_home:
-            gfids += ROOT_GFID, (await self._as_root.iatt(self._name)).gfid
-        for sync in [self.tasks.start(self._sync_directory(gfid)) for gfid in gfids]:
-            try:
-                await sync
-            except OSError as error:
-                if error.errno not in CANNOT_SYNC:
-                    raise
-        self._synced_home = batch.home
+    async def _sync_item(self, batch: _Batch, path: str, item: Gfid) -> None:
+        """Make the path to an item durable: sync its directory, and the parent of each one that is not durable yet."""
+        trail = [ROOT_GFID, batch.top, batch.home, *(batch.directories[each] for each in ("", *prefixes(path)[:-1]))]
+        parents = [parent for parent, child in pairwise(trail) if child not in self._durable]
+        was_degraded = bool(parents) and self._is_degraded()  # a pool's offline disk gets the directories later
+        synced = set[Gfid]()
 
-    async def _sync_directory(self, gfid: Gfid) -> None:
-        fd = Fd(gfid, os.O_RDONLY | host.O_DIRECTORY, is_dir=True)
-        await self.child.opendir(ROOT, Loc(gfid), fd)
-        try:
-            await self.child.fsyncdir(
-                Call(pid=-1), fd
-            )  # internal, because an earlier lost item must not fail this change
-        finally:
-            self.child.release(fd)
+        async def sync(directory: Gfid) -> None:
+            with ignoring(log, *CANNOT_SYNC):
+                await self._sync_directory(directory, item)
+                synced.add(directory)
+
+        await run_concurrently(sync, [*parents, trail[-1]])
+        if parents and synced.issuperset(parents) and not was_degraded and not self._is_degraded():
+            for directory in trail:
+                _remember(self._durable, directory, None)
+
+    async def _sync_directory(self, gfid: Gfid, item: Gfid) -> None:
+        """The call is internal, because an earlier lost item must not fail this change."""
+        call = Call(pid=-1, xdata={SYNC_FOR_KEY: bytes(item)})
+        await self.child.fsyncdir(call, Fd(gfid, os.O_RDONLY | host.O_DIRECTORY, is_dir=True))
 
     @asynccontextmanager
     async def _reading(self, gfid: Gfid) -> AsyncIterator[Fd]:
@@ -769,7 +789,7 @@ class Trash(ChangeHook, Placed):
     async def _add_record(self, call: Call, path: str, record: Record, overwritten: bool = False) -> None:
         """Record a removal that has succeeded. It has destroyed no contents, so a failure here is only logged."""
 
-        def put(home: Gfid, place: Loc) -> Awaitable[None]:
+        def put(place: Loc) -> Awaitable[None]:
             return write_record(self.child, ROOT, place, record, call.uid, path)
 
         try:
@@ -794,19 +814,19 @@ class Trash(ChangeHook, Placed):
         self,
         call: Call,
         path: str,
-        put: Callable[[Gfid, Loc], Awaitable[R]],
+        put: Callable[[Loc], Awaitable[R]],
         kind: RecordKind | None = None,
         needed: int = 0,
         overwritten: bool = False,
     ) -> tuple[_Batch, Loc, R]:
-        """Call `put` with the caller's directory and the place for `path`. Return the batch, place and result.
+        """Call `put` with the place for `path`. Return the batch, place and result.
 
         Try once more if the batch has been removed or rearranged, or after freeing `needed` bytes on a full disk.
         """
 
         async def attempt() -> tuple[_Batch, Loc, R]:
             batch, place = await self._reserve(call, path, kind, overwritten)
-            result = await put(batch.home, place)
+            result = await put(place)
             if overwritten:
                 self._versions.invalidate(batch.directories[""])
             return batch, place, result
@@ -873,7 +893,7 @@ class Trash(ChangeHook, Placed):
         home = await self._own_directory(top, b"%d" % call.uid, 0o700, call.uid, call.gid)
         name, ends = self._new_name(), self.seams.clock.monotonic() + BATCH_SECONDS
         path = f"/{host.fsdecode(self._name)}/{call.uid}/{name}"
-        batch = self._batches[call.uid] = _Batch(path, home, ends, {"": await self._mkdir(call, home, name)})
+        batch = self._batches[call.uid] = _Batch(path, top, home, ends, {"": await self._mkdir(call, home, name)})
         return batch
 
     async def _record_clock(self, top: Gfid) -> None:

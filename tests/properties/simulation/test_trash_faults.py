@@ -1,0 +1,28 @@
+"""The trash keeps the old version through a power loss at any moment, and beside another client."""
+
+from functools import partial
+
+import pytest
+
+from tests.support.trash_scenes import (
+    DURABLE_LOSSES,
+    power_loss_keeps_old_versions,
+    removal_beside_rival_loses_no_version,
+)
+from volgraph import testing
+
+
+@pytest.mark.parametrize("replicas", ["a", "ab"], ids=["brick", "pair"])
+@pytest.mark.parametrize("loss", DURABLE_LOSSES)
+def test_every_state_after_a_power_loss_has_the_old_version(loss, replicas):
+    testing.run(partial(power_loss_keeps_old_versions, loss, replicas), 0)
+
+
+def test_directories_whose_sync_was_refused_are_synced_for_the_next_item():
+    testing.run(partial(power_loss_keeps_old_versions, "rewrite", first_syncs_fail=True), 0)
+
+
+@pytest.mark.parametrize("servers", ["ab", "abc"], ids=["pair", "three"])
+@pytest.mark.parametrize("rival", ["replace", "unlink"])
+def test_removal_beside_another_client_loses_no_version(rival, servers):
+    testing.run(partial(removal_beside_rival_loses_no_version, rival, servers), 0)
