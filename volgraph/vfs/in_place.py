@@ -1,10 +1,11 @@
 """The files that must be written in place, because a rename would change more than their contents."""
 
 import errno
-from stat import S_ISGID, S_ISUID, S_ISVTX
+from stat import S_IRUSR, S_ISGID, S_ISUID, S_ISVTX, S_IWUSR
 
-from volgraph.graph import Gfid
+from volgraph.graph import Gfid, Iatt
 from volgraph.graph.errors import ABSENT
+from volgraph.graph.features import features_of
 from volgraph.graph.logs import get_logger, ignoring
 
 from ..errors import StrPath
@@ -34,9 +35,18 @@ async def require_replaceable(volume: VolumeOpens, path: StrPath, target: Place,
         raise InPlaceOnly("this volume has it open")
     if old.nlink > 1 and not await _is_linked_by_trash(volume, path, target):
         raise InPlaceOnly("it has other hard links")
+    if _is_open_to_caller(volume, old):
+        return
     # A rename ignores the file's mode. Its xattrs are listed only to a caller who may read it.
     with ignoring(log, *ABSENT):  # another client has just replaced it
         (await volume._open_found(path, old, Mode.parse(access))).drop()
+
+
+def _is_open_to_caller(volume: VolumeOpens, file: Iatt) -> bool:
+    """Return whether the attributes show that the caller may read and write a file. No ACL restricts its owner."""
+    caller = volume._caller
+    sees_opens = not features_of(caller.top).inline_contents  # a translator may have its own reasons to refuse
+    return file.uid == caller.call.uid and file.mode & (S_IRUSR | S_IWUSR) == S_IRUSR | S_IWUSR and not sees_opens
 
 
 async def _is_linked_by_trash(volume: VolumeOpens, path: StrPath, target: Place) -> bool:
