@@ -35,6 +35,7 @@ from tests.proofs.mutants.put import PUT
 from tests.proofs.mutants.reads import READS
 from tests.proofs.mutants.relays import RELAYS
 from tests.proofs.mutants.resizing import RESIZING
+from tests.proofs.mutants.series import SERIES
 from tests.proofs.mutants.several_clients import SEVERAL_CLIENTS
 from tests.proofs.mutants.slices import SLICES
 from tests.proofs.mutants.steady import STEADY
@@ -74,6 +75,7 @@ MUTANTS = tuple(
             *PUT,
             *RELAYS,
             *RESIZING,
+            *SERIES,
             *SLICES,
             *NAME_SLICES,
             *STEADY,

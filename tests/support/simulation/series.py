@@ -22,7 +22,7 @@ def local_mirror(names):
 
 
 async def only_a_series_of_syncs_keeps_the_hold(names="abc"):
-    mirror, bricks = local_mirror(names)
+    mirror, _ = local_mirror(names)
     async with volgraph.open(mirror) as vol, vol.open("/log", "w") as file:
         await anyio.sleep(3)
         is_locked = []
