@@ -1,6 +1,6 @@
-"""Planted bugs in heals of small files in batches (rules 57 and 58).
+"""Planted bugs in heals of small files in batches (rules 57 and 58), in scrubs without a lock, and in turns (77, 78).
 
-The model of batches refutes these wrong versions and some more. Here they are planted in the real code.
+The models of batches and of screening refute these wrong versions and some more. Here they are planted in the code.
 """
 
 import errno
@@ -12,18 +12,23 @@ from copy import deepcopy
 from functools import partial
 from unittest import mock
 
+import anyio
+
 from tests.proofs.mutants.detectors import Mutant, by_scenario, require
 from tests.proofs.mutants.strict import returning, wrapping
 from tests.support.cluster.batches import check_reads, stop_batch, stores_after
-from tests.support.cluster.strict_healing import strict_volume
+from tests.support.cluster.strict_healing import new_stores, populate, strict_volume
 from tests.support.models.strict_batches import stamp_together
 from tests.support.simulation.batches import small_batches
-from volgraph.graph import fail
+from volgraph.graph import Loc, XattropKind, fail
 from volgraph.testing import REQUEST_LOST
 from volgraph.testing.in_place import write_in_place
-from volgraph.translators.cluster.afr.strict import rules
+from volgraph.translators.cluster.afr.mirror.heal.service import TURN_POLL_SECONDS, HealService
+from volgraph.translators.cluster.afr.strict import batches, rules, screening
 from volgraph.translators.cluster.afr.strict.batches import Batch
 from volgraph.translators.cluster.afr.strict.rules import Action
+from volgraph.translators.cluster.afr.strict.screening import Screening
+from volgraph.translators.common.parking import RECORD_KEY
 
 # --- scenarios --------------------------------------------------------------------------------------------------------
 
@@ -89,6 +94,70 @@ async def source_has_rotted():
         require(s.tree("b")["/f"] == b"second", "acked-writes-kept", "the rotten copy has outvoted a good one")
 
 
+async def scrub_finds_rot():
+    async with strict_volume() as s:
+        await s.vol.write_bytes("/f", b"stored")
+        await s.afr.rest()
+        dict(s.bricks["c"].store.walk())["/f"].contents.write(0, b"rotten")
+        await s.vol.heal(verify=True)
+        require(s.tree("c")["/f"] == b"stored", "heal-converges", "the scrub has left a rotten copy")
+
+
+async def scrub_finds_stale_copy_that_no_index_lists():
+    async with strict_volume() as s:
+        await s.vol.write_bytes("/f", b"")
+        await s.afr.rest()
+        gfid, placeholder = s.gfid("/f"), {RECORD_KEY: rules.PLACEHOLDER.pack()}
+        await s.bricks["c"].xattrop(s.afr.replicas.own_call(), Loc(gfid), XattropKind.GET_AND_SET, placeholder)
+        await s.vol.heal(verify=True)
+        require(not await s.afr.healer.unhealed([gfid]), "heal-converges", "the scrub has left a partial copy")
+
+
+async def swap(rename):
+    for old, new in ("x", "z"), ("y", "x"), ("z", "y"):
+        await rename(old, new)
+
+
+async def scrub_beside_renames_that_imitate_the_damage():
+    """Replica c has two names swapped out of band. It is listed before a client swaps them, and the others after."""
+
+    async def list_in_turn(real, node, steps, check):
+        if steps[0][0] == "readdirp" and node.name != "c":
+            await swapped.wait()
+        outcomes = await real(node, steps, check)
+        if steps[0][0] == "readdirp" and node.name == "c" and not swapped.is_set():
+            await swap(lambda old, new: s.vol.rename(f"/d/{old}", f"/d/{new}"))
+            await s.afr.rest()
+            swapped.set()
+        return outcomes
+
+    def rename_on_brick(old, new):
+        locs = [Loc(parent=directory, name=name.encode()) for name in (old, new)]
+        return s.bricks["c"].rename(s.afr.replicas.own_call(), *locs)
+
+    async with strict_volume() as s:
+        await s.vol.mkdir("/d")
+        for name in "xy":
+            await s.vol.write_bytes(f"/d/{name}", name.encode())
+        await s.afr.rest()
+        directory, swapped = s.gfid("/d"), anyio.Event()
+        await swap(rename_on_brick)
+        await anyio.sleep(1)
+        with wrapping(batches, "_send_all", list_in_turn)():
+            await s.vol.heal(verify=True)
+        require(s.tree("c") == s.tree("a"), "heal-converges", "the scrub has left the directories different")
+
+
+async def requested_heal_of_new_disk_is_cancelled():
+    async with strict_volume(stores := new_stores()) as s:
+        await populate(s.vol)
+    async with strict_volume(stores | new_stores("c"), self_heal_daemon=True) as s:
+        with anyio.CancelScope() as scope:
+            await s.vol.heal(accept="c", progress=lambda _: scope.cancel())
+        await anyio.sleep(2 * TURN_POLL_SECONDS)
+        require(s.tree("c") == s.tree("a"), "heal-converges", "no heal has filled the new disk")
+
+
 # --- planted bugs -----------------------------------------------------------------------------------------------------
 
 
@@ -97,6 +166,11 @@ def keep_present_term(real, batch, file):
     if qualifies:
         file.stamp = file.seen[file.source].copy.record
     return qualifies
+
+
+def take_all_for_current(real, screened, file):
+    with mock.patch.object(rules, "current", frozenset):
+        return real(screened, file)
 
 
 async def omit_sync_of_data(real, batch, replicas):
@@ -129,5 +203,29 @@ BATCHES = (
         "a batch completes a sink although the current copies differ",
         returning(rules, "may_overwrite_together", True),
         by_scenario(source_has_rotted),
+    ),
+    Mutant(
+        "SB5",
+        "a screening compares only the attributes of a small file",
+        returning(screening, "_has_equal_inline_contents", True),
+        by_scenario(scrub_finds_rot),
+    ),
+    Mutant(
+        "SB6",
+        "a screening accepts an equal copy that is not current",
+        wrapping(Screening, "_looks_healthy", take_all_for_current),
+        by_scenario(scrub_finds_stale_copy_that_no_index_lists),
+    ),
+    Mutant(
+        "SB7",
+        "a screening trusts the listings of a directory that has changed meanwhile",
+        returning(Screening, "_may_hide_difference", False),
+        by_scenario(scrub_beside_renames_that_imitate_the_damage),
+    ),
+    Mutant(
+        "SB8",
+        "a background heal that has yielded to a requested one never resumes",
+        returning(HealService, "_wake_for_turn"),
+        by_scenario(requested_heal_of_new_disk_is_cancelled),
     ),
 )

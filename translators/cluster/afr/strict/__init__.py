@@ -22,6 +22,7 @@ Modules, in reading order:
     names            changes to directory entries
     sweep            destroying parked objects
     batches          healing small files together
+    screening        finding small objects healthy without a lock
     survey           what an object needs from the healer
     heal_run         the order and the results of one heal
     healer           heals and scrubs of the volume

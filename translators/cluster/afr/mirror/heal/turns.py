@@ -1,4 +1,4 @@
-"""Turns among the healers of different clients, so that a backlog is healed once.
+"""Turns among the healers of a mirror, so that a backlog is healed once.
 
 A turn only saves work. Each heal still locks its objects, so overlapping healers are safe.
 
@@ -6,6 +6,7 @@ A turn only saves work. Each heal still locks its objects, so overlapping healer
   time, and the holder keeps moving it. So the lock of a silent client stops conflicting, on any server.
 - The lock domain names the servers that the client uses. A healer thus never keeps out one that reaches others.
 - A requested heal posts a shared lock in a second domain, and the background healer stops when it sees that.
+- Within one client, the background healer stops while a requested heal has or wants the turn. That needs no lock.
 """
 
 import errno
@@ -84,6 +85,8 @@ class HealTurns:
         self.afr = afr
         self._requests = 0
         self._is_refused = False
+        self._background_ended: ReplyFuture[None] | None = None
+        """The end of this client's latest background heal. No lease excludes that one, since both have one owner."""
         self._gave_up_at = -math.inf
         """When a handover last timed out. A command runs several heals, which need not all wait for one healer."""
 
@@ -109,24 +112,22 @@ class HealTurns:
     @asynccontextmanager
     async def in_background(self) -> AsyncIterator[None]:
         """Try to have the turn during the block, which checks `must_yield` at its start and between objects."""
-        if not all(self._servers):
-            yield
-            return
         turn, probe = _Lease(self, TURN_DOMAIN), _Lease(self, REQUEST_DOMAIN)
 
         async def renew() -> None:
             self._is_refused = not (await turn.renew() and await probe.renew())
             probe.release()
 
-        async with self._renewing(renew, renew, turn, probe):
-            yield
+        ended = self._background_ended = ReplyFuture[None]()
+        try:
+            async with self._renewing(renew, renew, turn, probe):
+                yield
+        finally:
+            ended.resolve(None)
 
     @asynccontextmanager
     async def on_request(self) -> AsyncIterator[None]:
-        """Take the turn from a background healer. The block also runs if that is slow to stop."""
-        if not all(self._servers):
-            yield
-            return
+        """Rule 78: take the turn from the background healers. The block also runs if one is slow to stop."""
         turn, request = _Lease(self, TURN_DOMAIN), _Lease(self, REQUEST_DOMAIN, LockType.READ)
 
         async def renew() -> bool:
@@ -147,6 +148,8 @@ class HealTurns:
 
         self._requests += 1
         try:
+            if self._background_ended is not None and not self._background_ended.settled:
+                await self.afr.seams.clock.within(sum(HANDOVER_PAUSES), self._background_ended)
             async with self._renewing(take_over, renew, turn, request):
                 yield
         finally:
@@ -157,6 +160,9 @@ class HealTurns:
         self, take: Callable[[], Awaitable[object]], renew: Callable[[], Awaitable[object]], *leases: _Lease
     ) -> AsyncIterator[None]:
         """Hold leases during the block. Leaving it waits for nothing."""
+        if not all(self._servers):
+            yield
+            return
         ended = ReplyFuture[None]()
 
         def release() -> None:
