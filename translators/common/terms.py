@@ -35,7 +35,7 @@ _INTENT = struct.Struct(">16s16s16s")  # followed by the old name, a slash and t
 
 
 class Intent(NamedTuple):
-    """A move between directories that may be unfinished. Both directories store it.
+    """A move between directories that may be unfinished. Both store one, but only the old one's names count.
 
     With equal parents, it is a creation that may be unfinished.
     """
@@ -72,6 +72,11 @@ class Record(NamedTuple):
     def is_term_ending(self) -> bool:
         """A later term is reserved. In that term, a recovery may take a subdirectory from this copy, if it is dirty."""
         return self.ballot > self.term
+
+    @property
+    def is_creating(self) -> bool:
+        """It has the intent of a creation. A recovery undoes that, even if every copy has the entry."""
+        return self.intent is not None and self.intent.is_creation
 
     def pack(self) -> bytes:
         packed = _RECORD.pack(VERSION, self.partial, self.holders, self.ballot, self.term)
@@ -144,16 +149,17 @@ NO_CONDITIONS = b""
 
 
 def may_search(condition: Condition, directory: Stored, name: bytes) -> bool:
-    """Rule 33: return whether a directory meets its condition.
+    """Rules 33 and 71: return whether a directory meets its condition.
 
-    A recovery changes the names of an intent without a new term.
+    A recovery undoes a creation without a new term. It never changes the names of a move on which all holders agree.
     """
     intent = directory.record.intent
     if condition is None:
         return not directory.dirty and intent is None
     if directory.dirty and directory.record.is_term_ending:
         return False
-    return condition == Term.of(directory.record) and (intent is None or name not in (intent.old_name, intent.new_name))
+    may_be_undone = intent is not None and intent.is_creation and name == intent.new_name
+    return condition == Term.of(directory.record) and not may_be_undone
 
 
 def pack_conditions(conditions: Mapping[Gfid, Condition]) -> bytes:

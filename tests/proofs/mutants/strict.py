@@ -1,7 +1,7 @@
 """Planted bugs in strict-writes: in one object (S01 to S10), names (to S20), receipts (to S35) and syncs (to S41).
 
-Each is found by the simulation's check of linearizability and progress, in a schedule of
-`tests.support.simulation.schedules`. S25 to S27, for silent replicas, are in `fencing`.
+Those from S90 are in a series of moves. Each is found by the simulation's check of linearizability and progress, in a
+schedule of `tests.support.simulation.schedules`. S25 to S27, for silent replicas, are in `fencing`.
 """
 
 from contextlib import contextmanager
@@ -12,7 +12,7 @@ from tests.proofs.mutants.detectors import Mutant
 from tests.support.simulation.schedules import failures, without_plain_reads
 from volgraph.graph import ROOT_GFID, Loc
 from volgraph.translators.cluster.afr.mirror.quorum import Quorum
-from volgraph.translators.cluster.afr.strict import names, rules
+from volgraph.translators.cluster.afr.strict import names, recovery, rules
 from volgraph.translators.cluster.afr.strict.changes import Change
 from volgraph.translators.cluster.afr.strict.copying import Copier, find
 from volgraph.translators.cluster.afr.strict.holds import Hold
@@ -87,6 +87,16 @@ def without_sync_of_intent(*, before, after):
     return wrapping(Hold, "store", store)
 
 
+def without_sync_of_entries(*, has_intent):
+    """Omit a move's sync of a directory that has an intent, or of one that has none."""
+
+    async def sync(real, transaction, directory):
+        if bool(directory.record.intent) != has_intent:
+            await real(transaction, directory)
+
+    return wrapping(names, "sync_entries", sync)
+
+
 async def all_parked(real, sweeper, limit):
     return 0, await sweeper.parked()
 
@@ -116,8 +126,16 @@ def request_receipts_with_one_id(real, hold, *args):
     return real(hold, *args)
 
 
-def receipt_without_sync(real, hold, replica):
-    return [(fop, (call.with_xdata(Request.PLAIN.xdata), *args)) for fop, (call, *args) in real(hold, replica)]
+def steps_without_sync(real, *given):
+    return [(fop, (call.with_xdata(Request.PLAIN.xdata), *args)) for fop, (call, *args) in real(*given)]
+
+
+def open_only_if_equal(real, directories):
+    return real(directories) if len({rules.shared_intent(each) for each in directories.values()}) == 1 else None
+
+
+def names_of_new_directory(real, directories):
+    return real(directories) and rules.shared_intent(next(iter(directories.values())))
 
 
 async def open_intent_in_reverse(_, transaction, intent, moved):
@@ -128,6 +146,7 @@ async def open_intent_in_reverse(_, transaction, intent, moved):
 WRITE_LOSES_B = "ab: write d/x; abc: write d/x, b<writev"
 WRITE_ON_A = "abc: write d/x, a>writev, bc<writev"
 MOVE_ON_A = "abc: rename d/x e/x, a>rename, bc<rename"
+SECOND_MOVE_ON_A = "abc: create d/y, rename d/y e/y, rename d/x e/x, a>rename#2, bc<rename#2"
 UNLINK_OF_CURRENT_COPIES = "bc: write d/x; abc: unlink d/x, a<unlink, bc>unlink"
 TERM_ON_A = "ab: write d/x, b<stamp/d/x"
 WRITE_ON_BC_THEN_RECOVER = "bc: write d/x, sync d/x; bc: write d/x, bc<writev; ab: read d/x"
@@ -301,7 +320,7 @@ STRICT = (
     Mutant(
         "S30",
         "a receipt is stored without a sync",
-        wrapping(Hold, "_receipt", receipt_without_sync),
+        wrapping(Hold, "_receipt", steps_without_sync),
         by_schedule(f"{WRITE_LOSES_B}, c~xattrop/d/x#2; power a xattrs; ac: read d/x"),
     ),
     Mutant(
@@ -343,14 +362,14 @@ STRICT = (
     Mutant(
         "S37",
         "a move is not synced before its intent is cleared",
-        without_sync_of_intent(before=True, after=True),
+        without_sync_of_entries(has_intent=True),
         by_schedule("abc: rename d/x e/x, a>clear, bc*clear; power abc xattrs; ab: stat e; bc: list d"),
     ),
     Mutant(
         "S38",
         "the clearing of an intent is not synced",
         without_sync_of_intent(before=True, after=False),
-        by_schedule("abc: rename d/x e/x, rename e/x e/y; power abc entries; abc: list d"),
+        by_schedule("abc: rename d/x e/x, rename e/x e/y, abc<clear/d; power abc entries; abc: list d"),
     ),
     Mutant(
         "S39",
@@ -367,10 +386,49 @@ STRICT = (
     Mutant(
         "S41",
         "a move of a file with several links does not sync the new directory before its intent",
-        returning(names, "sync_entries"),
+        without_sync_of_entries(has_intent=False),
         by_schedule(
             "abc: link d/x e/x, sync e, rename e/x e/z, rename d/x e/x, abc*intent/e; power abc xattrs lossy;"
             "abc: list d, list e"
+        ),
+    ),
+    Mutant(
+        "S90",
+        "a directory changes under the finished intent of a move",
+        returning(recovery, "clear_finished_intents"),
+        by_schedule("abc: rename d/x e/x, rename e/x e/y, abc<clear; abc: list d, list e"),
+    ),
+    Mutant(
+        "S91",
+        "a release clears a finished intent without a sync",
+        wrapping(Hold, "_clear_finished_intent", steps_without_sync),
+        by_schedule("abc: rename d/x e/x; abc: rename e/x e/y; power abc entries; abc: list d"),
+    ),
+    Mutant(
+        "S92",
+        "a move relies on an intent of the new directory that leads to another old one",
+        wrapping(names, "_continues_series", lambda _, new, intent: new.finished_intent is not None),
+        by_schedule("abc: create y, rename y e/y, rename d/x e/x, a>rename#2, bc<rename#2; ab: stat e; bc: list d"),
+    ),
+    Mutant(
+        "S93",
+        "an intent is open only if both directories have the same names",
+        wrapping(rules, "open_intent", open_only_if_equal),
+        by_schedule(f"{SECOND_MOVE_ON_A}; ab: list e, ab<reserve/d; bc: list d, list e"),
+    ),
+    Mutant(
+        "S94",
+        "a recovery takes the names of a move from the new directory",
+        wrapping(rules, "open_intent", names_of_new_directory),
+        by_schedule(f"{SECOND_MOVE_ON_A}; ab: list e, ab<reserve/d; bc: list d, list e"),
+    ),
+    Mutant(
+        "S95",
+        "a series continues without a sync of the other changes to the old directory",
+        without_sync_of_entries(has_intent=False),
+        by_schedule(
+            "abc: create d/y, rename d/y e/y, rename d/x d/y, rename d/y e/x, abc*intent/d#2;"
+            "power abc xattrs lossy; abc: list d, list e"
         ),
     ),
 )

@@ -265,8 +265,8 @@ class Readers:
             yield Fact(gfid, EXISTS, "yes")
         answers = {contents[replica] for replica in witnesses}
         compared = answers if self.has("witness-data") else {len(fact.value) for fact in answers}
-        has_intent = self.has("witness-intent") and any(copies[replica].record.intent for replica in witnesses)
-        if not has_intent and (len(compared) == 1 or not self.has("witness-agree")):
+        is_creating = self.has("witness-intent") and any(copies[replica].record.is_creating for replica in witnesses)
+        if not is_creating and (len(compared) == 1 or not self.has("witness-agree")):
             yield from answers
         if not is_dir(gfid):
             yield from (contents[replica] for replica in self.confirmed_entries(copies))

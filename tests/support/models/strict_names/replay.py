@@ -99,7 +99,6 @@ class Replay:
 
     async def step(self, call):
         await self.volume.cut(set("abc") - set(letters(call.up)) if call.op.kind != "power" else "")
-        self.history.append(f"{call.op} @{letters(call.up)}")
         if call.op.kind == "power":
             self.specification.lose_power()
             for name in letters(call.up) or self.choices.pick(["abc", *"abc"]):
@@ -120,6 +119,15 @@ class Replay:
             return failing(errno.ENOSPC) if needs_space and moment.child in full else OK
 
         self.watch(decide)
+        for op in call.op, *call.later:
+            if not await self.check(call._replace(op=op), broken, full):
+                break
+        await self.afr.eager_locks.close_all()
+        return self.watch(None)
+
+    async def check(self, call, broken, full):
+        """Perform one call, and return whether it has a definite reply. The faults add bricks to the two sets."""
+        self.history.append(f"{call.op} @{letters(call.up)}")
         self.specification.calls[self] = call.op
         try:
             reply, may_fail = await self.perform(call.op), False
@@ -131,13 +139,12 @@ class Replay:
             is_excused |= call.op.kind in ("sweep", "heal") and bool(broken | full)
             may_fail = is_excused and (is_fault or isinstance(error, OnlyPartialCopies))
             may_fail = may_fail or self.is_absent(call.op.at) or self.is_absent(call.op.to)
-        await self.afr.eager_locks.close_all()
-        self.watch(None)
         self.history.append(f"  {reply}")
         try:
-            return self.specification.returned(self, reply, may_fail)
+            self.specification.returned(self, reply, may_fail)
         except Violation as violation:
             raise Violation("\n".join([*self.history, str(violation)])) from None
+        return not may_fail
 
     def has_only_partial_copies(self, names):
         """Return whether these bricks have no complete copy of the highest term of some object."""

@@ -1,7 +1,8 @@
 """Exhaustive and random searches.
 
 A scenario is a tree (see `World.start`) and steps, separated by `;`. A step has calls that may overlap, joined by `&`.
-A call has alternatives, joined by `|`. `@ab` fixes the replicas that it reaches; the default is every majority.
+A call has alternatives, joined by `|`. Each may be a series of one client, joined by `,`.
+`@ab` fixes the replicas that it reaches; the default is every majority.
 `!crash` permits a fault in any of its rounds. A step has at most one fault, or a sequence such as `!cut+crash`.
 `+old` is one of the `Call.traits`, and `/change:a` a `Call.last_round`. The call `power` is a power loss.
 `replace` empties disks, which is valid only while all copies are current.
@@ -11,7 +12,7 @@ With five replicas, `a` and `c` each stand for two, so that majorities and minor
 import random
 from typing import NamedTuple
 
-from .checker import Call, Run, World, majorities
+from .checker import Call, Run, World, majorities, sequential
 from .disk import ROOT, Op, is_dir
 
 AUDIT = Op("audit")
@@ -46,6 +47,11 @@ class Script:
         return fault
 
 
+def parse_op(text):
+    kind, *words = filter(str.isalnum, text.split())
+    return Op(kind, **dict(zip(FIELDS.get(kind, Op._fields[1:]), words, strict=False)))
+
+
 def parse_call(text, replicas=3):
     """Return all calls that a text permits."""
 
@@ -54,14 +60,13 @@ def parse_call(text, replicas=3):
 
     calls = []
     for alternative in text.split("|"):
-        kind, *words = alternative.split()
-        op = Op(kind, **dict(zip(FIELDS.get(kind, Op._fields[1:]), filter(str.isalnum, words), strict=False)))
+        (op, *later), words = map(parse_op, alternative.split(",")), alternative.split()
         faults = tuple(word[1:] for word in words if word[0] == "!")
         traits = tuple(word[1:] for word in words if word[0] == "+")
         fixed = [named(word[1:]) for word in words if word[0] == "@"]
         last, reached = next((word[1:] for word in words if word[0] == "/"), ":").split(":")
-        ups = fixed or ([()] if kind == "power" else majorities(replicas))
-        calls += [Call(op, up, faults, traits, (last, named(reached))) for up in ups]
+        ups = fixed or ([()] if op.kind == "power" else majorities(replicas))
+        calls += [Call(op, up, faults, traits, (last, named(reached)), tuple(later)) for up in ups]
     return calls
 
 
@@ -109,6 +114,7 @@ class Profile(NamedTuple):
     faults: tuple[str, ...]
     reuses_gfids: bool = False
     readers: bool = False
+    has_series: bool = False
 
     @property
     def can_replay(self):
@@ -151,6 +157,25 @@ def random_op(choices, tree, serial, profile):
     return choices.choices(list(weights), list(weights.values()))[0]
 
 
+def random_series(choices, disk, serial, profile):
+    """Return up to four operations. Most are moves, often between the directories of the last one."""
+    ops, pair = [], None
+    for number in range(choices.randint(2, 4)):
+        tree, op = disk.tree, random_op(choices, disk.tree, f"{serial}{number}", profile)
+        directories = sorted(filter(is_dir, tree.visible()))
+        if pair is None or choices.random() < 0.3:
+            pair = (
+                choices.pick([each for each in directories if tree[each].entries] or [ROOT]),
+                choices.pick(directories),
+            )
+        if tree[pair[0]].entries and choices.random() < 0.7:
+            op = Op("rename", pair[0], choices.pick(tree[pair[0]].entries)[0], pair[1], choices.pick("xyz"))
+        if op.kind not in ("sweep", "heal") and not op.at.islower():
+            ops.append(op)
+            *_, (_, disk) = sequential(disk, op)
+    return ops or [Op("read", ROOT)]
+
+
 def random_calls(choices, possible, step, profile):
     """Return the calls of one step, and choose its fault rate."""
     choices.rate, ups = choices.pick((0, 0.03, 0.1)) * profile.clients, majorities(profile.replicas)
@@ -161,6 +186,9 @@ def random_calls(choices, possible, step, profile):
     # No client knows the gfid of a file while its creation is undecided.
     ops = [op for op in ops if not op.at.islower() or all(op.at in disk.tree for disk in possible)]
     calls = [Call(op, choices.pick([*ups, ups[-1], ups[-1]]), profile.faults, choices.pick(TRAITS)) for op in ops]
+    if calls and profile.has_series:
+        first, *later = random_series(choices, choices.pick(possible), f"{step}s", profile)
+        calls[0] = calls[0]._replace(op=first, later=tuple(later))
     if not calls or len(possible) > 30:  # an audit rules out most of the states
         return [Call(AUDIT, choices.pick(ups))]
     return [Call(Op("power"), ())] if "power" in profile.faults and choices.random() < 0.15 else calls
