@@ -5,8 +5,10 @@ from typing import Any
 from fsspec import get_filesystem_class
 from upath import UPath
 
+from volgraph.graph.features import INLINE_BYTES_MAX
+
 from .fsspec.urls import url_of, usable
-from .text import text_defaults
+from .text import decoded, encoded
 
 get_filesystem_class("volgraph")  # upath uses a file system's URL rules only once its class is loaded
 
@@ -43,12 +45,21 @@ class VolumePath(UPath):
     def replace(self, target: Any) -> VolumePath:
         return self.rename(target)
 
+    def read_bytes(self) -> bytes:
+        return bytes(self.fs.cat_file(self.path))
+
+    def write_bytes(self, data: Any) -> int:
+        """Write as through a file in mode `wb`. A small file needs no open, unless a transaction defers the write."""
+        view, fs, path = memoryview(data), self.fs, self.path
+        if fs._intrans or view.nbytes > INLINE_BYTES_MAX:
+            return super().write_bytes(view)
+        return int(fs._write_bytes(path, bytes(view)))
+
     def read_text(self, encoding: str | None = None, errors: str | None = None, newline: str | None = None) -> str:
-        encoding, newline = text_defaults("r", encoding, newline)
-        return super().read_text(encoding, errors, newline)
+        return decoded(self.read_bytes(), encoding, errors, newline)
 
     def write_text(
         self, data: str, encoding: str | None = None, errors: str | None = None, newline: str | None = None
     ) -> int:
-        encoding, newline = text_defaults("w", encoding, newline)
-        return super().write_text(data, encoding, errors, newline)
+        self.write_bytes(encoded(data, encoding, errors, newline))
+        return len(data)

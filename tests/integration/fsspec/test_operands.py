@@ -195,6 +195,12 @@ def test_move_of_dots_moves_nothing(fs):
     assert (caught.value.errno, contents(fs)) == (errno.EBUSY, TREE)
 
 
+def test_move_creates_a_directory_only_for_a_source_that_exists(fs):
+    with pytest.raises(FileNotFoundError) as caught:
+        fs.mv(["/p/x", "/p/missing"], ["/one/x", "/two/x"])
+    assert (caught.value.filename, fs.exists("/one/x"), fs.exists("/two")) == ("/p/missing", True, False)
+
+
 def test_recursive_copy_enters_only_the_symlink_that_it_names(fs, tmp_path, caplog):
     fs.symlink("/p", "/q/link")
     fs.cp("/q", "/to", recursive=True)

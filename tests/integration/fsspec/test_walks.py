@@ -6,10 +6,13 @@ import inspect
 import sys
 from contextlib import closing
 from functools import partial, wraps
+from itertools import product
+from random import Random
 
 import anyio
 import fsspec
 import pytest
+from fsspec.asyn import AsyncFileSystem
 
 from benchmarks.simulation import simulate
 from tests.support.protocol.counted_mirror import counted_mirror
@@ -18,6 +21,8 @@ from volgraph.fsspec.filesystem import file_system_over
 from volgraph.graph import fail
 from volgraph.vfs.dirs import ENTRIES_IN_FLIGHT
 from volgraph.vfs.portal import OtherLoop
+
+MEMORY = "volume brick\n  type storage/memory\nend-volume\n"
 
 
 class Hooks(Translator):
@@ -109,15 +114,52 @@ async def test_walk_lists_each_directory_without_waiting_for_a_lookup(bench):
 
 
 @simulated
+async def test_move_of_several_files_checks_them_concurrently(bench):
+    paths = await bench.create(*(f"/t/{number}" for number in range(16)))
+    await bench.other.symlink("/to/link", "/t/link")
+    await bench.create("/to/link")
+
+    async def refused():
+        with pytest.raises(OSError, match="symlink to the file"):
+            await bench.fs._mv([*paths, "/t/link"], "/to/")
+
+    _, round_trips, _ = await bench.measure(refused())
+    assert round_trips < len(paths)
+    assert await bench.other.listdir("/to") == ["link"]
+
+
+@simulated
 async def test_concurrent_listings_share_one_window(bench):
     paths = await bench.create(*(f"/t/{one}/{two}/f" for one in range(8) for two in range(8)))
     assert await bench.fs._find("/t") == paths
     assert (bench.hooks.open_max, bench.hooks.open_fds) == (ENTRIES_IN_FLIGHT, set())
 
 
+@pytest.mark.parametrize(("pattern", "listed"), [("/t/*/day=7/*.csv", 5), ("/t/[0]/day=?/**", 12), ("/t/**/7", 23)])
+def test_glob_lists_no_directory_that_cannot_match(pattern, listed):
+    with closing(fsspec.filesystem("volgraph", spec=MEMORY)) as fs:
+        fs.pipe({f"/t/{year}/day={day}/part.csv": b"" for year in range(2) for day in range(10)})
+        with fs.volume.profile() as profile:
+            fs.glob(pattern)
+    fops = profile.snapshot()["brick"]
+    assert (fops["readdir"].calls, fops["readdirp"].calls) == (listed, 0)
+
+
+@pytest.mark.parametrize("maxdepth", [None, 1, 2])
+def test_glob_finds_what_an_unpruned_one_does(maxdepth):
+    parts = ("*", "**", "a", "a*", "[!a]", "?", "[[]1]", "")
+    patterns = ["/" + "/".join(each) for count in (1, 2, 3) for each in product(parts, repeat=count)]
+    with closing(fsspec.filesystem("volgraph", spec=MEMORY)) as fs:
+        fs.pipe(dict.fromkeys(("/a/a/a", "/a/b/a/f", "/ab/[1]/a", "/[1]/a/b", "/b/a"), b""))
+        fs.symlink("/a", "/b/b")
+        for pattern in Random(maxdepth or 0).sample(patterns, 80):
+            unpruned = fs.volume._wait(AsyncFileSystem._glob, fs, pattern, maxdepth, detail=True)
+            assert fs.glob(pattern, maxdepth) == list(unpruned), pattern
+
+
 def test_depth_is_not_limited_by_recursion():
     path, limit = "/d" * 200, sys.getrecursionlimit()
-    with closing(fsspec.filesystem("volgraph", spec="volume deep\n  type storage/memory\nend-volume\n")) as fs:
+    with closing(fsspec.filesystem("volgraph", spec=MEMORY)) as fs:
         fs.pipe(f"{path}/f", b"")
         sys.setrecursionlimit(len(inspect.stack(0)) + 100)
         try:
