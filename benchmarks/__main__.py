@@ -14,10 +14,8 @@ from pathlib import Path
 import anyio
 
 from benchmarks import (
-    afr,
     calls,
     cipher,
-    copies,
     counts,
     heals,
     inodes,
@@ -30,10 +28,8 @@ from benchmarks import (
     profiles,
     sharing,
     slow_link,
-    start,
     strict,
     tiers,
-    trash,
     trees,
     unify,
 )
@@ -46,22 +42,16 @@ from benchmarks.tables import Table, as_text, write_json
 
 ASYNC: dict[str, Callable[[Scale], Awaitable[Table]]] = {
     "io-mode": io_modes.io_modes,
-    "copies": copies.copies,
     "features/cipher": cipher.cipher,
     "inodes": inodes.inodes,
-    "open file": afr.open_file,
     "cluster/unify": unify.unify,
-    "paths": paths.paths,
-    "served paths": paths.served_paths,
     "cluster paths": paths.cluster_paths,
     "cluster listings": listings.cluster_listings,
-    "trash": trash.trash,
     "profile": profiles.profile,
     "trees": trees.trees,
     "served heal": heals.served_heal,
     "offsite": offsite.offsite,
     "sharing": sharing.sharing,
-    "start": start.start,
 }
 SIMULATED: dict[str, Callable[[Scale], Table]] = {
     "counts": counts.counts,

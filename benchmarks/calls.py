@@ -9,7 +9,7 @@ from pathlib import Path
 from tempfile import gettempdir
 from typing import NamedTuple
 
-from benchmarks.deployed.client import CALLER, Request
+from benchmarks.deployed.client import CALLER, CALLERS, Request
 from benchmarks.deployed.contenders import IN_MEMORY, GlusterVolume, System
 from benchmarks.deployed.turns import skip_reason
 from benchmarks.disks import file_system, is_on_root_file_system, loop_image
@@ -20,10 +20,8 @@ from tests.support.gluster.real_gluster import Missing
 from tests.support.paths import ROOT
 
 LOCAL, PUT = "local", "put"
-GLUSTER, MINIO, FLOOR, BLAME_RULES = "GlusterFS", "MinIO", "floor", "blame rules"
-CALLERS = 16
-FILES, MOVED, PUTS = "/srv/app/files", "/srv/app/moved", "/srv/app/puts"
-DIRECTORIES = (FILES, MOVED, *(f"{PUTS}{caller}" for caller in range(CALLERS)))
+GLUSTER, MINIO, FLOOR = "GlusterFS", "MinIO", "floor"
+TOP = "/srv/app"
 IDLE_SECONDS = 0.002
 """The pause before the CPU time is read. While a process still runs, its clock lags by up to a scheduler tick."""
 START_ERRORS = (AssertionError, OSError, RuntimeError, subprocess.SubprocessError)
@@ -58,51 +56,57 @@ class Setting(NamedTuple):
 
 
 def _small_calls(size: Size, turn: int) -> dict[str, Request]:
-    calls, files, renamed, moved = size.calls, f"{FILES}/", f"{FILES}/renamed", f"{MOVED}/"
+    """Each step has a directory of its own in each turn."""
+    calls = size.calls
+
+    def cold(operation: str, name: str = "", **options: str) -> Request:
+        return Request(operation, f"{TOP}/{name or operation}{turn}/", calls, existing=calls, **options)
+
     return {
-        "write_bytes, new": Request("write", files, calls),
-        "stat": Request("stat", files, calls),
-        "read_bytes": Request("read", files, calls),
-        "write_bytes, existing": Request("write", files, calls),
-        "listdir": Request("listdir", FILES, 4),
-        "chmod": Request("chmod", files, calls),
-        "rename": Request("rename", files, calls, target=renamed),
-        "move between directories": Request("rename", renamed, calls, target=moved),
-        "unlink": Request("unlink", moved, calls),
-        "mkdir": Request("mkdir", moved, calls),
-        "rmdir": Request("rmdir", moved, calls),
+        "write_bytes, new": cold("write", "new")._replace(existing=0),
+        "write_bytes, existing": cold("write"),
+        "stat": cold("stat"),
+        "stat, warm": cold("stat"),
+        "read_bytes": cold("read"),
+        "read_bytes, warm": cold("read"),
+        "listdir": cold("listdir")._replace(calls=1),
+        "chmod": cold("chmod"),
+        "rename": cold("rename", target=f"{TOP}/rename{turn}/renamed"),
+        "move between directories": cold("rename", "move", target=f"{TOP}/moved{turn}/"),
+        "unlink": cold("unlink"),
+        "mkdir": cold("mkdir")._replace(existing=0),
+        "rmdir": cold("rmdir"),
         # These two are so short that the cost of a request would show in fewer calls.
-        "pwrite": Request("pwrite", "/blocks", 10 * calls),
-        "pread": Request("pread", "/blocks", 10 * calls),
-        "pwrite and fsync": Request("pwrite and fsync", "/synced", calls // 2),
+        "pwrite, warm": Request("pwrite", "/blocks", 10 * calls),
+        "pread, warm": Request("pread", "/blocks", 10 * calls),
+        "pwrite and fsync, warm": Request("pwrite and fsync", "/synced", calls // 2),
     }
 
 
 def _puts(size: Size, turn: int) -> dict[str, Request]:
-    """All steps but the first replace the files of the previous turn."""
-    directory, calls = f"{PUTS}0", CALLERS * size.puts_per_caller
+    def replacing(path: str, calls: int, callers: int = 1) -> Request:
+        return Request("put", f"{path}{turn}-", calls, callers, existing=calls)
+
+    directory, calls = f"{TOP}/puts0", CALLERS * size.puts_per_caller
     return {
         "new": Request("put", f"{directory}/new{turn}-", size.puts),
-        "replace": Request("put", f"{directory}/old", size.puts),
-        f"{CALLERS} callers, one directory": Request("put", f"{directory}/shared", calls, CALLERS),
-        f"{CALLERS} callers, {CALLERS} directories": Request("put", f"{PUTS}{CALLER}/own", calls, CALLERS),
-        "large": Request("put", f"{directory}/large", size=size.large_put),
+        "replace": replacing(f"{directory}/old", size.puts),
+        f"{CALLERS} callers, one directory": replacing(f"{directory}/shared", calls, CALLERS),
+        f"{CALLERS} callers, {CALLERS} directories": replacing(f"{TOP}/puts{CALLER}/own", calls, CALLERS),
+        "large, warm": Request("put", f"{directory}/large", size=size.large_put),  # one for each turn would not fit
     }
 
 
 # --- turns -----------------------------------------------------------------------------------------------------------
 
 
-def _prepare(system: System) -> System:
-    for directory in DIRECTORIES:
-        system.call(Request("makedirs", directory))
-    return system
-
-
-def _start_peer(stack: ExitStack, parent: str, name: str, start: Start) -> System | Missing:
+def _start_peer(
+    stack: ExitStack, parent: str, name: str, start: Start, requests: Sequence[Request]
+) -> System | Missing:
     own_stack = stack.enter_context(ExitStack())
     try:
-        return _prepare(start(own_stack, parent))
+        (peer := start(own_stack, parent)).prepare(requests)
+        return peer
     except Missing as error:
         missing = error
     except START_ERRORS as error:
@@ -124,7 +128,7 @@ def _take_turn(systems: Sequence[System], steps: Mapping[str, Request]) -> None:
 
 def _take_turns(systems: Sequence[System], steps: Steps, size: Size) -> None:
     """Fill the systems' results. Each turn begins with the next system."""
-    _take_turn(systems, steps(size, 0))  # it warms up, and creates the files that are replaced
+    _take_turn(systems, steps(size, 0))  # it warms up the code
     for system in systems:
         system.results.clear()
     for turn in range(1, size.turns + 1):
@@ -161,10 +165,15 @@ def _tables(
     """Return the table of this checkout, and that of the checkout `baseline` from the same turns."""
     checkouts = {name: ROOT, f"{name}, baseline": baseline} if baseline else {name: ROOT}
     tables = {title: Table(title, about, "wall", []) for title in checkouts}
+    requests = [request for turn in range(size.turns + 1) for request in steps(size, turn).values()]
     for setting in settings:
         with ExitStack() as stack:
-            ours = {title: _prepare(setting.ours(stack, setting.parent, path)) for title, path in checkouts.items()}
-            peers = {each: _start_peer(stack, setting.parent, each, start) for each, start in setting.peers.items()}
+            ours = {title: setting.ours(stack, setting.parent, path) for title, path in checkouts.items()}
+            for system in ours.values():
+                system.prepare(requests)
+            peers = {
+                each: _start_peer(stack, setting.parent, each, start, requests) for each, start in setting.peers.items()
+            }
             running = [peer for peer in peers.values() if isinstance(peer, System)]
             _take_turns([*ours.values(), *running], steps, size)
         for title, system in ours.items():
@@ -175,7 +184,7 @@ def _tables(
 def local(scale: Scale, baseline: Path | None = None, loop: str = "uvloop") -> list[Table]:
     size, disk = QUICK_SIZE if scale is QUICK else Size(), gettempdir()
     ours = partial(LocalMirror, loop=loop)
-    peers = {GLUSTER: LocalGluster, BLAME_RULES: partial(ours, checkout=ROOT, recommended=False), FLOOR: Floor}
+    peers = {GLUSTER: LocalGluster, FLOOR: Floor}
     settings = [Setting("memory", IN_MEMORY, ours, peers), Setting("disk", disk, ours, peers)]
     about = f"the recommended mirror of three local bricks, in memory and on {file_system(disk)} (wall time per call)"
     return _tables(LOCAL, about, settings, _small_calls, size, baseline)

@@ -14,7 +14,7 @@ HEADLINES = {
         "three disks, 16 callers": ("put", "disks: 16 callers, one directory"),
         "three servers": ("put", "servers: replace"),
         "three servers, 16 callers": ("put", "servers: 16 callers, one directory"),
-        "three servers, 64 MiB": ("put", "servers: large"),
+        "three servers, 64 MiB": ("put", "servers: large, warm"),
     },
     "put, against one MinIO server": {
         "three disks": ("put", "disks: replace, against MinIO"),
@@ -23,7 +23,7 @@ HEADLINES = {
     "The recommended mirror, local, against GlusterFS": {
         "stat": ("local", "memory: stat"),
         "read a small file": ("local", "memory: read_bytes"),
-        "read 4 KiB of an open file": ("local", "memory: pread"),
+        "read 4 KiB of an open file": ("local", "memory: pread, warm"),
         "create a small file": ("local", "memory: write_bytes, new"),
         "overwrite it": ("local", "memory: write_bytes, existing"),
         "rename": ("local", "memory: rename"),
@@ -37,18 +37,16 @@ HEADLINES = {
         "read a small file": ("deployed", "read_bytes"),
         "stat": ("deployed", "stat"),
         "write 1 MiB": ("deployed", "write 1 MiB"),
-        "read 1 MiB": ("deployed", "read 1 MiB"),
+        "read 1 MiB": ("deployed", "read 1 MiB, warm"),
         "four clients fill one directory": ("deployed", "4 clients fill one directory"),
     },
     "The same, in a mount": {
         "cp -r": ("deployed", "mount: cp -r"),
         "git clone": ("deployed", "mount: git clone"),
         "ls -lR": ("deployed", "mount: ls -lR"),
+        "grep -r": ("deployed", "mount: grep -r"),
     },
     "Blame rules, against GlusterFS": {
-        "two local replicas: create": ("paths", CREATE),
-        "two servers: stat": ("served paths", "stat"),
-        "two servers: create": ("served paths", CREATE),
         "two servers: heal 2,000 small files": ("served heal", "against GlusterFS"),
     },
     "A GlusterFS cluster, against libgfapi": {

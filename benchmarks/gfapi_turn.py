@@ -4,49 +4,11 @@ import contextlib
 import os
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
-from benchmarks.offsets import BLOCK_BYTES, CHUNK_BYTES, FILE_BYTES, WRITERS, random_offsets, sequential_offsets
 from tests.support.gluster.gfapi import Gfapi
 
-WARM_UP_CALLS = 20
-"""Untimed calls before each turn, because the first write after a pause must lock the file."""
-
-
-def mirror_turn(client: Gfapi, calls: int, chunks: int) -> dict[str, tuple[float, float]]:
-    """Return the wall and CPU seconds per call of reads and writes.
-
-    The writer threads share one fd, because GlusterFS does not hold an eager lock on a file with several.
-    """
-    fd = client.creat("/file", os.O_RDWR)
-    chunk, block = bytes(CHUNK_BYTES), bytes(BLOCK_BYTES)
-    for offset in range(0, FILE_BYTES, CHUNK_BYTES):
-        client.pwrite(fd, chunk, offset)
-    offsets, chunk_offsets = random_offsets(calls), sequential_offsets(chunks)
-
-    def write(data: bytes, positions: Sequence[int]) -> None:
-        for offset in positions:
-            client.pwrite(fd, data, offset)
-
-    def write_concurrently() -> None:
-        shares = (offsets[number::WRITERS] for number in range(WRITERS))
-        threads = [threading.Thread(target=write, args=(block, share)) for share in shares]
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join()
-
-    write(block, offsets[:WARM_UP_CALLS])
-    results = {
-        "write": _time_batch(lambda: write(block, offsets), calls),
-        "writes": _time_batch(write_concurrently, calls),
-        "read": _time_loop(lambda number: client.pread(fd, BLOCK_BYTES, offsets[number]), calls),
-        "chunks": _time_batch(lambda: write(chunk, chunk_offsets), chunks),
-    }
-    client.close(fd)
-    return results
-
-
+BLOCK_BYTES, CHUNK_BYTES = 4 << 10, 1 << 20
 DIRECTORY = "/folder"
 
 

@@ -29,4 +29,6 @@ async def io_modes(scale: Scale) -> Table:
         await take_turns(scale.fewer(30, turns=6), *contenders)
     worker, inline = (each.results for each in contenders)
     rows = [Row(name, worker[name], "inline", inline[name]) for name in (CREATE, "stat", "4 KiB write", "4 KiB read")]
-    return Table("io-mode", "a local brick mirrored to a server, against io-mode inline (wall time)", "wall", rows)
+    return Table(
+        "io-mode", "warm files on a local brick and a server, against io-mode inline (wall time)", "wall", rows
+    )

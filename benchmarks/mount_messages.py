@@ -16,9 +16,9 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -26,9 +26,9 @@ import attrs
 import pytest
 
 from benchmarks.measure import QUICK, Scale
-from benchmarks.mounts import served_mirror
 from benchmarks.tables import Row, Table
-from tests.support.gluster.mounts import Mounted, mounted, require_fuse
+from tests.support.gluster.mounts import Mounted, mounted, require_fuse, served
+from tests.support.gluster.volfiles import volume
 from tests.support.rules import BLAME_PAIR, STRICT
 
 FILES = 200
@@ -83,12 +83,22 @@ def _row(mirror: str, step: str, count: float) -> Row:
     return attrs.evolve(row, bound=f"<= {BOUNDS[step][mirror]}", met=count <= BOUNDS[step][mirror])
 
 
+@contextmanager
+def _served_mirror(workdir: Path, names: str, options: Mapping[str, str]) -> Iterator[str]:
+    """Start one server per letter, and yield the spec of their mirror with these afr options."""
+    for name in names:
+        (workdir / name).mkdir(parents=True)
+    with ExitStack() as stack:
+        clients = "".join(stack.enter_context(served(workdir / name, name)) for name in names)
+        yield clients + volume("mirror", "cluster/afr", dict(options), *names)
+
+
 def count_turn(mirror: str, nocto: bool, files: int, settle: float) -> dict[str, Counter[str]]:
     """Return the messages of each step on a new volume, by procedure."""
     with TemporaryDirectory(dir="/dev/shm") as name, ExitStack() as stack:
         with _busy:
             modules = source_repository(source := Path(name, "source"), files)
-            spec = stack.enter_context(served_mirror(Path(name), *MIRRORS[mirror]))
+            spec = stack.enter_context(_served_mirror(Path(name), *MIRRORS[mirror]))
             options = "cache=3600,nocto" if nocto else "cache=3600"
             mount = stack.enter_context(mounted(Path(name), "-o", options, spec=spec, program=COUNTED))
         return dict(_count_steps(mount, source, modules, settle))

@@ -1,32 +1,24 @@
-"""Operations by path on two local bricks, on two served bricks and in a GlusterFS cluster.
-
-The peer is GlusterFS's replicate through libgfapi. In the cluster, both use the same volume.
-"""
+"""Operations by path in a GlusterFS cluster, against libgfapi on the same volume."""
 
 import time
-from collections.abc import Awaitable, Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import anyio
 
 import volgraph
-from benchmarks import afr, gfapi_turn
+from benchmarks import gfapi_turn
 from benchmarks.measure import Contender, Scale, Turn, take_turns
-from benchmarks.stacks import BLOCK, CHUNK, tmpfs_directory
+from benchmarks.stacks import BLOCK, CHUNK
 from benchmarks.tables import Row, Table
-from tests.support.gluster.gfapi import in_child, require_gfapi, require_posix_in_process
+from tests.support.gluster.gfapi import in_child, require_gfapi
 from tests.support.gluster.glusterd import running_cluster
-from tests.support.gluster.our_server import our_server
-from tests.support.gluster.real_gluster import Gluster, Missing, require_gluster
-from tests.support.gluster.volfiles import replicate_volfile
-from tests.support.rules import blame_mirror
-from volgraph.translators import Afr, Client
+from tests.support.gluster.real_gluster import Missing
 
 PEER = "GlusterFS's replicate"
 DIRECTORY = gfapi_turn.DIRECTORY
-DEEP = "/1/2/3/4/5/6"
 CALLERS = 16
 LABELS = {
     "create": "create + 4 KiB write + close",
@@ -40,50 +32,9 @@ LABELS = {
 type Step = Callable[[int], Awaitable[object]]
 
 
-async def paths(scale: Scale) -> Table:
-    with TemporaryDirectory(prefix="volgraph-bench-", dir=tmpfs_directory()) as temporary:
-        workdir = Path(temporary)
-        peer, missing = None, ""
-        try:
-            require_posix_in_process()
-            require_gluster(workdir)
-            volfile = workdir / "theirs.vol"
-            volfile.write_text(afr.replicate_volfile([workdir / "theirs" / name for name in ("a", "b")]))
-            peer = Contender(by_gfapi(volfile, workdir / "gfapi.log"))
-        except Missing as reason:
-            missing = str(reason).removeprefix("NOT RUN: ")
-        async with volgraph.open(afr.mirror(workdir / "ours")) as vol:
-            await vol.makedirs(DEEP)
-            ours = Contender(by_volume(vol))
-            await take_turns(scale.fewer(10), ours, peer)
-    rows = rows_of(LABELS, 1, ours, peer, missing)
-    rows.append(Row("stat, six directories deep", ours.results["deep"], "in the root", ours.results["top"]))
-    return Table("paths", "operations by path on two local replicas, against GlusterFS's (wall time)", "wall", rows)
-
-
-async def served_paths(scale: Scale) -> Table:
-    """Measure one caller and sixteen concurrent ones: tasks for volgraph, and threads for libgfapi."""
-    with TemporaryDirectory(prefix="volgraph-bench-") as temporary, ExitStack() as servers:
-        workdir = Path(temporary)
-        remotes = [servers.enter_context(our_server(workdir, name)).remote for name in ("near", "far")]
-        volfile, missing = None, ""
-        try:
-            volfile = servers.enter_context(served_replicate(workdir))
-        except Missing as reason:
-            missing = str(reason).removeprefix("NOT RUN: ")
-        rows = []
-        for callers, keys in ((1, ("create", "stat", "rename", "unlink")), (CALLERS, ("create", "stat"))):
-            peer = volfile and Contender(by_gfapi(volfile, workdir / "gfapi.log", callers))
-            async with volgraph.open(served_mirror(remotes)) as vol:
-                await take_turns(scale.fewer(40), ours := Contender(by_volume(vol, callers)), peer)
-            rows += rows_of(keys, callers, ours, peer, missing)
-    about = "operations by path on two served bricks, against GlusterFS's over two glusterfsd (wall time)"
-    return Table("served paths", about, "wall", rows)
-
-
 async def cluster_paths(scale: Scale) -> Table:
     """Both clients use one volume of two sets of two replicas, created by glusterd."""
-    about = "operations by path in a GlusterFS cluster, against libgfapi (wall time)"
+    about = "operations on warm files in a GlusterFS cluster, against libgfapi (wall time)"
     with TemporaryDirectory(prefix="volgraph-bench-") as temporary, ExitStack() as stack:
         workdir = Path(temporary)
         try:
@@ -100,15 +51,9 @@ async def cluster_paths(scale: Scale) -> Table:
             peer = Contender(by_gfapi(volfile, workdir / "gfapi.log", callers))
             async with volgraph.open(volume.url) as vol:
                 await take_turns(scale.fewer(40, turns=5), ours := Contender(by_volume(vol, callers)), peer)
-            rows += rows_of(keys, callers, ours, peer)
+            suffix = f", {callers} callers" if callers > 1 else ""
+            rows += [Row(LABELS[key] + suffix, ours.results[key], PEER, peer.results[key]) for key in keys]
     return Table("cluster paths", about, "wall", rows)
-
-
-def rows_of(keys: Iterable[str], callers: int, ours: Contender, peer: Contender | None, missing: str = "") -> list[Row]:
-    suffix = f", {callers} callers" if callers > 1 else ""
-    return [
-        Row(LABELS[key] + suffix, ours.results[key], PEER, peer and peer.results[key], not_run=missing) for key in keys
-    ]
 
 
 # --- contenders ------------------------------------------------------------------------------------------------------
@@ -133,21 +78,15 @@ def by_volume(vol: volgraph.Volume, callers: int = 1) -> Callable[[int], Awaitab
         await vol.makedirs(DIRECTORY, exist_ok=True)
         results = {key: await timed(step, files, callers) for key, step in steps.items()}
         if callers == 1:
-            results |= await single_caller_steps(files)
+            results["large"] = await read_large(files)
         return results
 
-    async def single_caller_steps(files: int) -> Turn:
-        """Time reads of a large file, and stats at two depths."""
+    async def read_large(files: int) -> tuple[float, float]:
         await vol.write_bytes(f"{DIRECTORY}/large", CHUNK)
         async with vol.open(f"{DIRECTORY}/large") as file:
-            large = await timed(lambda number: file.pread(len(CHUNK), 0), files, 1)
+            seconds = await timed(lambda number: file.pread(len(CHUNK), 0), files, 1)
         await vol.unlink(f"{DIRECTORY}/large")
-        deep = DEEP if await vol.exists(DEEP) else DIRECTORY
-        return {
-            "large": large,
-            "top": await timed(lambda number: vol.stat(DIRECTORY), files, 1),
-            "deep": await timed(lambda number: vol.stat(deep), files, 1),
-        }
+        return seconds
 
     return turn
 
@@ -177,22 +116,3 @@ def by_gfapi(volfile: Path, log: Path, callers: int = 1) -> Callable[[int], Awai
         return {key: (wall, cpu) for key, (wall, cpu) in elapsed.items()}
 
     return turn
-
-
-def served_mirror(remotes: list[tuple[int, str]]) -> Afr:
-    children = [
-        Client(name, remote_host="127.0.0.1", remote_port=port, remote_subvolume=subvolume)
-        for name, (port, subvolume) in zip(("near", "far"), remotes, strict=True)
-    ]
-    return blame_mirror("mirror", children)
-
-
-@contextmanager
-def served_replicate(workdir: Path) -> Iterator[Path]:
-    """Start two GlusterFS bricks and yield a replicate volfile for them. Raise `Missing` without GlusterFS."""
-    require_gfapi()
-    with Gluster(workdir) as gluster:
-        bricks = [gluster.brick(name) for name in ("a", "b")]
-        volfile = workdir / "served.vol"
-        volfile.write_text(replicate_volfile([brick.remote for brick in bricks]))
-        yield volfile

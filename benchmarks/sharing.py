@@ -47,7 +47,7 @@ end-volume
 
 async def sharing(scale: Scale) -> Table:
     rows = [*await owner_overhead(scale), *await client_overhead(scale), await during_heal(scale)]
-    return Table("sharing", "several processes on two local replicas (wall time)", "wall", rows)
+    return Table("sharing", "several processes on warm files of two local replicas (wall time)", "wall", rows)
 
 
 async def owner_overhead(scale: Scale) -> list[Row]:

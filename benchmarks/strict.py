@@ -1,4 +1,4 @@
-"""The recommended mirror against the blame rules, on three replicas."""
+"""The recommended mirror against the blame rules, on three distant replicas and in an outage."""
 
 import os
 import time
@@ -13,11 +13,10 @@ import volgraph
 from benchmarks.measure import Contender, Scale, Turn, take_turns
 from benchmarks.simulation import DISTANT_ROUND_TRIP_SECONDS, MIB, LimitedUplinks, served_volume, simulate
 from benchmarks.tables import Row, Table
-from tests.support.gluster.our_server import our_server
 from tests.support.rules import blame_mirror
 from volgraph.graph.runtime.seams import Pool, Seams
 from volgraph.graph.runtime.syscalls import Disk
-from volgraph.translators import Afr, Client, Posix
+from volgraph.translators import Afr, Posix
 
 PEER = "the blame rules"
 BLOCK = bytes(4096)
@@ -93,26 +92,13 @@ async def _degraded(directory: Path, build: Build) -> Afr:
     return mirror
 
 
-async def _on_disks(scale: Scale, workdir: Path, served: bool) -> list[Row]:
-    """Time three servers, or local bricks in an outage. The table `local` has those that are all online."""
+async def _in_outage(scale: Scale, workdir: Path) -> list[Row]:
     async with AsyncExitStack() as stack:
         contenders = []
         for build in (Afr.recommended, blame_mirror):
-            directory = workdir / f"{served}-{build.__name__}"
-            directory.mkdir()
-            if served:
-                remotes = {name: stack.enter_context(our_server(directory, name)).remote for name in "abc"}
-                clients = [
-                    Client(name, remote_host="127.0.0.1", remote_port=port, remote_subvolume=subvolume)
-                    for name, (port, subvolume) in remotes.items()
-                ]
-                mirror = build("top", clients)
-            else:
-                mirror = await _degraded(directory, build)
+            mirror = await _degraded(workdir / build.__name__, build)
             contenders.append(contender_of(await stack.enter_async_context(volgraph.open(mirror))))
         await take_turns(scale.fewer(30, turns=6), *contenders)
-    if served:
-        return _rows("loopback servers", *contenders)
     return _rows(OUTAGE, *contenders, only=OUTAGE_STEPS)
 
 
@@ -124,11 +110,10 @@ class SyncCounter(Disk):
         self.fsync = self.fdatasync = self.syncfs = self.synced.append
 
 
-async def _syncs(scale: Scale, workdir: Path, outage: bool) -> list[Row]:
+async def _syncs_in_outage(scale: Scale, workdir: Path) -> list[Row]:
     """Count the syncs of each brick. The first call is left out, since it may begin a term of its directory."""
-    directory, disk, calls, figures = workdir / f"syncs-{outage}", SyncCounter(), scale.fewer(30).calls, {}
-    mirror = await _degraded(directory, Afr.recommended) if outage else _local(directory, Afr.recommended)
-    where, bricks, names = (OUTAGE, 2, OUTAGE_STEPS) if outage else ("local bricks", 3, (MOVE,))
+    disk, calls, figures = SyncCounter(), scale.fewer(30).calls, {}
+    mirror = await _degraded(workdir / "syncs", Afr.recommended)
     async with volgraph.open(mirror, seams=Seams(blocking=Pool(disk=disk))) as volume, volume.open("/f", "w+") as file:
         for path in ("/d", "/e"):
             await volume.makedirs(path, exist_ok=True)
@@ -138,8 +123,8 @@ async def _syncs(scale: Scale, workdir: Path, outage: bool) -> list[Row]:
                 for number in numbers:
                     await step(number)
                 await volume.graph.top.rest()
-            figures[name] = len(disk.synced) / calls / bricks
-    return [Row(f"{where}: {name}, syncs per brick", figure=f"{figures[name]:.1f}") for name in names]
+            figures[name] = len(disk.synced) / calls / 2
+    return [Row(f"{OUTAGE}: {name}, syncs per brick", figure=f"{figures[name]:.1f}") for name in OUTAGE_STEPS]
 
 
 async def _distant(scale: Scale, build: Build) -> Contender:
@@ -170,9 +155,7 @@ def recommended_mirror(scale: Scale) -> Table:
     distant = (simulate(_distant(scale, build)) for build in (Afr.recommended, blame_mirror))
     rows = _rows("20 ms away, simulated", *distant)
     with TemporaryDirectory(prefix="volgraph-bench-") as name:
-        for served in (True, False):
-            rows += anyio.run(_on_disks, scale, Path(name), served)
-        for outage in (True, False):
-            rows += anyio.run(_syncs, scale, Path(name), outage)
+        rows += anyio.run(_in_outage, scale, Path(name))
+        rows += anyio.run(_syncs_in_outage, scale, Path(name))
         rows.append(anyio.run(_recovery_wait, scale, Path(name, "wait")))
-    return Table("recommended", "three replicas, against the blame rules (wall time)", "wall", rows)
+    return Table("recommended", "warm files on three replicas, against the blame rules (wall time)", "wall", rows)

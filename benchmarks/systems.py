@@ -5,12 +5,12 @@ import socket
 from contextlib import ExitStack
 from pathlib import Path
 
-from benchmarks.afr import replicate_volfile
 from benchmarks.deployed import client, peer_client
 from benchmarks.deployed.contenders import System
 from benchmarks.disks import is_on_root_file_system
 from tests.support.gluster.gfapi import require_posix_in_process
 from tests.support.gluster.real_gluster import Missing, free_port, require_gluster
+from tests.support.gluster.volfiles import Option, volume
 from tests.support.paths import ROOT
 from tests.support.small_s3 import KEY_ID, SECRET
 from tests.support.waiting import wait_until
@@ -21,11 +21,11 @@ SPEC = "data.vol"
 
 
 class LocalMirror(System):
-    """What a checkout's `init` writes for three directories. The client process owns them."""
+    """What a checkout's `init --recommended` writes for three directories. The client process owns them."""
 
-    def __init__(self, stack: ExitStack, parent: str, checkout: Path, loop: str, recommended: bool = True) -> None:
+    def __init__(self, stack: ExitStack, parent: str, checkout: Path, loop: str) -> None:
         super().__init__(stack, checkout, parent)
-        self.volgraph("init", "--recommended" if recommended else "--glusterfs-rules", SPEC, *BRICKS)
+        self.volgraph("init", "--recommended", SPEC, *BRICKS)
         self.client_arguments = (client.__file__, SPEC, loop)
 
 
@@ -52,6 +52,25 @@ class Floor(System):
         self.client_arguments = (peer_client.__file__, "floor", self.workdir)
 
 
+def _replicate_volfile(directories: list[Path]) -> str:
+    """Return a volfile for replicate over in-process bricks, with only the required locks and index."""
+    text = ""
+    for directory in directories:
+        name, index = directory.name, directory / ".glusterfs/indices"
+        index.mkdir(parents=True)  # features/index needs it before the brick would create it
+        posix: dict[str, Option] = {"directory": directory, "gfid2path": "off", "health-check-interval": 0}
+        index_options: dict[str, Option] = {
+            "index-base": index,
+            "xattrop-dirty-watchlist": "trusted.afr.dirty",
+            "xattrop-pending-watchlist": "trusted.afr.",
+        }
+        text += volume(f"posix-{name}", "storage/posix", posix)
+        text += volume(f"locks-{name}", "features/locks", {}, f"posix-{name}")
+        text += volume(f"brick-{name}", "features/index", index_options, f"locks-{name}")
+    bricks = [f"brick-{directory.name}" for directory in directories]
+    return text + volume("mirror", "cluster/replicate", {"afr-pending-xattr": ",".join(bricks)}, *bricks)
+
+
 class LocalGluster(System):
     """GlusterFS's replicate over three bricks, all in the client process."""
 
@@ -60,7 +79,7 @@ class LocalGluster(System):
         super().__init__(stack, ROOT, parent)
         require_gluster(self.workdir)
         volfile = self.workdir / SPEC
-        volfile.write_text(replicate_volfile([self.workdir / name for name in BRICKS]))
+        volfile.write_text(_replicate_volfile([self.workdir / name for name in BRICKS]))
         self.client_arguments = (peer_client.__file__, "gfapi", volfile)
 
 

@@ -8,6 +8,7 @@ import json
 import os
 import sys
 import time
+from collections.abc import Iterator
 from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
@@ -19,6 +20,7 @@ FILE_MODES = {"commit": "wb", "write stream": "wb", "read stream": "rb"}
 ON_KEPT_FILE = ("pwrite", "pread", "pwrite and fsync")
 """The operations on a file that the first request creates, and that stays open."""
 READS = ("stat", "read", "listdir", "pread")
+CALLERS = 16
 CALLER = "{caller}"
 """In the path of a put, it stands for the number of the caller."""
 
@@ -36,9 +38,19 @@ class Request(NamedTuple):
     """The bytes of a put."""
     settle: bool = False
     """Whether the time includes the work that volgraph defers: unlocks, and the destruction of removed files."""
+    existing: int = 0
+    """The number of cold files or directories that it needs at `path`."""
 
     def put_path(self, number: int) -> str:
         return self.path.replace(CALLER, str(number % self.callers)) + str(number)
+
+    def preparation(self) -> Iterator[Request]:
+        """Yield the requests that create its directories and its cold files."""
+        for path in (*map(self.put_path, range(self.callers)), self.target or "/"):
+            yield Request("makedirs", os.path.dirname(path))
+        if self.existing:
+            operation = {"put": "put", "rmdir": "mkdir"}.get(self.operation, "write")
+            yield Request(operation, self.path, self.existing, CALLERS)
 
 
 @cache

@@ -11,7 +11,7 @@ import sys
 import time
 from abc import ABC, abstractmethod
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -59,6 +59,16 @@ class System:
         for process, request in zip(self._clients, requests, strict=False):
             print(json.dumps(request), file=process.stdin, flush=True)
         return max(float(self.read_line(process)) for process in self._clients[: len(requests)])
+
+    def prepare(self, requests: Iterable[Request]) -> None:
+        """Create what these requests need. The client that does so exits, so the files are cold for all others."""
+        for each in dict.fromkeys(needed for request in requests for needed in request.preparation()):
+            self.call(each)
+        (process,), self._clients = self._clients, []
+        self._pids.remove(process.pid)
+        process.stdin.close()
+        if process.wait(HANG_SECONDS):
+            raise self._failure(process)
 
     def volgraph(self, *arguments: str | Path) -> None:
         process = self._spawn(*self.program, *arguments)

@@ -57,7 +57,7 @@ class PlainFiles(Files):
     def __init__(self, parent: str) -> None:
         self._roots = [f"{parent}/{name}" for name in "abc"]
         for root in self._roots:
-            os.mkdir(root)
+            os.makedirs(root, exist_ok=True)
 
     def creat(self, path: str, flags: int = os.O_RDWR) -> list[int]:
         return [os.open(root + path, flags | os.O_CREAT, 0o644) for root in self._roots]
@@ -134,6 +134,8 @@ class Bucket:
             self._send(f"/{BUCKET}", b"")
         except ConnectionRefusedError:
             return False
+        except FileExistsError:  # an earlier client has created it
+            pass
         return True
 
     def _send(self, path: str, body: bytes) -> None:
@@ -143,7 +145,8 @@ class Bucket:
         text = reply.read().decode()
         self._idle.put((connection, time.monotonic()))
         if reply.status != http.client.OK:
-            error = ConnectionRefusedError if reply.status == http.client.SERVICE_UNAVAILABLE else OSError
+            errors = {http.client.SERVICE_UNAVAILABLE: ConnectionRefusedError, http.client.CONFLICT: FileExistsError}
+            error = errors.get(reply.status, OSError)
             raise error(f"PUT {path}: {reply.status} {' '.join(text.split())}")
 
     def _connection(self) -> http.client.HTTPConnection:

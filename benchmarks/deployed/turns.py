@@ -6,10 +6,11 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from itertools import batched
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.deployed.client import Request
+from benchmarks.deployed.client import CALLERS, Request
 from benchmarks.deployed.contenders import Contender, Deployment, GlusterVolume
 from benchmarks.deployed.network import delayed_network, measure_round_trip
 from benchmarks.measure import QUICK, Scale
@@ -21,7 +22,7 @@ from tests.support.paths import ROOT
 DEPLOYED = "deployed"
 ROUND_TRIP_SECONDS = 0.0005
 CLIENTS = 4
-EXISTING = "/srv/app/existing"
+TOP = "/srv/app"
 OFFLINE = "one server offline: "
 
 
@@ -31,7 +32,7 @@ class Size(NamedTuple):
     entries: int = 200
     source_files: int = 100
     pause: float = 1.1
-    """The seconds between steps, in which caches expire."""
+    """The seconds between steps, in which deferred work ends and caches expire."""
 
 
 class Step(NamedTuple):
@@ -41,42 +42,46 @@ class Step(NamedTuple):
     units: int
     run: Callable[[Contender], float]
     pauses: int = 1
-    """0 if the next step uses other files; 2 to let the eager lock of a directory end, and its sweep run."""
+    """0 if it defers no work; 2 to let the eager lock of a directory end, and its sweep run."""
+    requests: Sequence[Request] = ()
+    """Another client prepares their directories and cold files."""
 
 
 def _calls(name: str, *requests: Request, pauses: int = 1) -> Step:
-    return Step(name, sum(each.calls for each in requests), lambda contender: contender.call(*requests), pauses)
+    units = sum(each.calls for each in requests)
+    return Step(name, units, lambda contender: contender.call(*requests), pauses, requests)
+
+
+def _cold(operation: str, directory: str, calls: int, callers: int = 1) -> Request:
+    return Request(operation, f"{TOP}/{directory}/", calls, callers, existing=calls)
 
 
 def _setup(size: Size) -> Iterator[Step]:
-    yield _calls("", Request("makedirs", EXISTING), pauses=0)
-    yield _calls("", *(Request("write", f"/srv/app/first{each}-") for each in range(CLIENTS)), pauses=0)
-    for number in range(size.turns):
-        for kind in ("data", "shared", "offline"):
-            yield _calls("", Request("makedirs", f"/srv/app/{kind}{number}"), pauses=0)
-    yield _calls("", Request("write stream", "/srv/app/large", size.calls), pauses=0)
-    yield _calls("", Request("write", f"{EXISTING}/", size.entries, 16), pauses=2)
+    yield _calls("", *(Request("write", f"{TOP}/first{each}-") for each in range(CLIENTS)), pauses=0)
+    yield _calls("", Request("write stream", f"{TOP}/large", size.calls), pauses=2)
 
 
-def _reads(size: Size, prefix: str = "") -> Iterator[Step]:
-    yield _calls(f"{prefix}read 1 MiB", Request("read stream", "/srv/app/large", size.calls), pauses=0)
-    yield _calls(f"{prefix}stat", Request("stat", f"{EXISTING}/", 2 * size.calls))
-    yield _calls(f"{prefix}read_bytes", Request("read", f"{EXISTING}/", 2 * size.calls))
-    yield _calls(f"{prefix}listdir", Request("listdir", EXISTING, 5))
+def _reads(size: Size, turn: int, prefix: str = "") -> Iterator[Step]:
+    suffix = f"{turn}-offline" if prefix else f"{turn}"
+    listing = _cold("listdir", f"listed{suffix}", size.entries)._replace(calls=1)
+    yield _calls(f"{prefix}read 1 MiB, warm", Request("read stream", f"{TOP}/large", size.calls), pauses=0)
+    yield _calls(f"{prefix}stat", _cold("stat", f"stat{suffix}", size.calls), pauses=0)
+    yield _calls(f"{prefix}read_bytes", _cold("read", f"read{suffix}", size.calls), pauses=0)
+    yield _calls(f"{prefix}listdir", listing, pauses=0)
 
 
 def _api(size: Size, turn: int) -> Iterator[Step]:
-    files, calls = f"/srv/app/data{turn}/", size.calls
-    yield from _reads(size)
-    yield _calls("read_bytes, 16 callers", Request("read", f"{EXISTING}/", 2 * calls, 16), pauses=0)
-    yield _calls("write_bytes, new", Request("write", files, calls), pauses=2)
-    yield _calls("write_bytes, existing", Request("write", files, calls))
-    yield _calls("write and replace", Request("replace", files, calls), pauses=2)
-    yield _calls("unlink", Request("unlink", files, calls), pauses=2)
-    yield _calls("write and fsync", Request("commit", "/srv/app/scratch", calls), pauses=0)
-    yield _calls("write 1 MiB", Request("write stream", "/srv/app/scratch", calls), pauses=0)
-    yield _calls("write_bytes, new, 16 callers", Request("write", files, 2 * calls, 16), pauses=2)
-    shares = (Request("write", f"/srv/app/shared{turn}/{each}-", calls // 2) for each in range(CLIENTS))
+    calls = size.calls
+    yield from _reads(size, turn)
+    yield _calls("read_bytes, 16 callers", _cold("read", f"many{turn}", 2 * calls, CALLERS), pauses=0)
+    yield _calls("write_bytes, new", Request("write", f"{TOP}/new{turn}/", calls), pauses=2)
+    yield _calls("write_bytes, existing", _cold("write", f"existing{turn}", calls))
+    yield _calls("write and replace", _cold("replace", f"replaced{turn}", calls), pauses=2)
+    yield _calls("unlink", _cold("unlink", f"removed{turn}", calls), pauses=2)
+    yield _calls("write and fsync", Request("commit", f"{TOP}/scratch", calls), pauses=0)
+    yield _calls("write 1 MiB", Request("write stream", f"{TOP}/scratch", calls), pauses=0)
+    yield _calls("write_bytes, new, 16 callers", Request("write", f"{TOP}/filled{turn}/", 2 * calls, CALLERS), pauses=2)
+    shares = (Request("write", f"{TOP}/shared{turn}/{each}-", calls // 2) for each in range(CLIENTS))
     yield _calls(f"{CLIENTS} clients fill one directory", *shares, pauses=2)
 
 
@@ -84,21 +89,29 @@ def _programs(source: Path, size: Size, turn: int) -> Iterator[Step]:
     def step(name: str, *command: str | Path, units: int = size.source_files, pauses: int = 1) -> Step:
         return Step(name and f"mount: {name}", units, lambda contender: contender.run(*command), pauses)
 
-    status, dd = (*GIT, "-C", "clone", "status"), ("dd", "status=none", "bs=1M")
-    yield step("cp -r", "cp", "-r", source / "pkg", "tree")
-    yield step("git clone", *GIT, "clone", "-q", "--no-hardlinks", source, "clone")
-    yield step("first git status", *status)  # git rereads the files that are as new as its index
-    yield step("git status", *status)
-    yield step("ls -lR", "ls", "-lR", "tree", pauses=0)
+    def on_cold_tree(name: str, *command: str, pauses: int = 0) -> Step:
+        """The tree has the shape of `source`: ten files in each directory."""
+        tree, shares = f"{command[0]}{turn}", batched(range(size.source_files), 10)
+        files = [_cold("read", f"{tree}/p/{number}", len(share)) for number, share in enumerate(shares)]
+        return step(name, *command, f".{TOP}/{tree}", pauses=pauses)._replace(requests=files)
+
+    status, dd = (*GIT, "-C", f"clone{turn}", "status"), ("dd", "status=none", "bs=1M")
+    yield on_cold_tree("ls -lR", "ls", "-lR")
+    yield on_cold_tree("grep -r", "grep", "-rc", "")
+    yield on_cold_tree("rm -r", "rm", "-r", pauses=2)
+    yield step("cp -r", "cp", "-r", source / "pkg", f"tree{turn}")
+    yield step("git clone", *GIT, "clone", "-q", "--no-hardlinks", source, f"clone{turn}")
+    yield step("first git status, warm", *status)  # git rereads the files that are as new as its index
+    yield step("git status, warm", *status, pauses=0)
     yield step("write 1 MiB", *dd, "if=/dev/zero", "of=large", f"count={size.calls}", units=size.calls)
     yield step("", *dd, "if=large", "iflag=nocache", "count=0", pauses=0)
-    yield step("read 1 MiB", *dd, "if=large", units=size.calls, pauses=0)
-    yield step("rm -rf", "rm", "-rf", "tree", "clone", "large", units=2 * size.source_files, pauses=2)
+    yield step("read 1 MiB, warm", *dd, "if=large", units=size.calls, pauses=0)
+    yield step("", "rm", "large")
 
 
 def _outage(size: Size, turn: int) -> Iterator[Step]:
-    yield from _reads(size, OFFLINE)
-    yield _calls(f"{OFFLINE}write_bytes, new", Request("write", f"/srv/app/offline{turn}/", size.calls), pauses=2)
+    yield from _reads(size, turn, OFFLINE)
+    yield _calls(f"{OFFLINE}write_bytes, new", Request("write", f"{TOP}/offline{turn}/", size.calls), pauses=2)
 
 
 def _take_turn(contenders: Sequence[Contender], steps: Iterator[Step], pause: float) -> None:
@@ -118,6 +131,11 @@ def _measure(contenders: Sequence[Contender], size: Size) -> list[Row]:
         for turn in range(size.turns):
             _take_turn(contenders[:: -1 if turn % 2 else 1], steps(size, turn), size.pause)
 
+    source = contenders[0].workdir / "source"
+    programs = partial(_programs, source)
+    steps = [step for phase in (_api, programs, _outage) for turn in range(size.turns) for step in phase(size, turn)]
+    for each in contenders:
+        each.prepare(request for step in steps for request in step.requests)
     _take_turn(contenders, _setup(size), size.pause)
     take_turns(_api)
     skipped = []
@@ -128,10 +146,10 @@ def _measure(contenders: Sequence[Contender], size: Size) -> list[Row]:
     except Missing as missing:
         skipped.append(Row("mount", not_run=skip_reason(missing)))
     else:
-        source_repository(source := contenders[0].workdir / "source", size.source_files)
+        source_repository(source, size.source_files)
         for each in contenders:
             each.mount()
-        take_turns(partial(_programs, source))
+        take_turns(programs)
     for each in contenders:
         each.kill_server()
     time.sleep(2 * size.pause)
@@ -145,7 +163,7 @@ def _rows(ours: Contender, peer: Contender | Missing, size: Size) -> Iterator[Ro
             yield Row(name, series, not_run=skip_reason(peer))
         else:
             yield Row(name, series, "GlusterFS", peer.results[name])
-    for step in _reads(size):
+    for step in _reads(size, 0):
         offline, online = ours.results[OFFLINE + step.name], ours.results[step.name]
         yield Row(f"cost of the outage: {step.name}", offline, "all online", online)
 

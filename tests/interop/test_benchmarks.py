@@ -2,12 +2,14 @@
 
 import os
 import subprocess
+from contextlib import ExitStack
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
-from benchmarks import calls, chart, mount_messages, mounts
+from benchmarks import calls, chart, mount_messages
+from benchmarks.deployed.contenders import GlusterVolume
 from benchmarks.deployed.maintenance import maintenance
 from benchmarks.deployed.network import delayed_network, measure_round_trip
 from benchmarks.deployed.turns import deployed
@@ -19,16 +21,6 @@ from tests.support.paths import ROOT
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.usefixtures("on_tmpfs")
-
-
-@pytest.mark.nightly
-def test_path_benchmarks_report_ratio_to_glusterfs(tmp_path: Path) -> None:
-    _, tables = quick_run(tmp_path, "open file", "paths", "served paths")
-
-    for row in (row for rows in tables.values() for row in rows.values()):
-        if any(program in row["not_run"] for program in ("glusterfsd", "libgfapi")):
-            pytest.skip(f"NOT RUN: {row['not_run']}")
-        assert row["ratio"] > 0
 
 
 @pytest.mark.nightly
@@ -56,8 +48,9 @@ def test_heal_benchmark_reports_ratio_to_self_heal_daemon(tmp_path):
 @pytest.mark.nightly
 def test_mount_benchmark_leaves_the_caches_of_glusterfs_on(tmp_path):
     require_fuse()
-    with mounts.gluster_mounted(tmp_path / "peer"):
-        log = (tmp_path / "peer/mnt.log").read_text()
+    with ExitStack() as stack:
+        (peer := GlusterVolume(stack, str(tmp_path))).mount()
+        log = (peer.workdir / "mnt.log").read_text()
 
     (command_line,) = (line for line in log.splitlines() if "--process-name fuse" in line)
     assert "-timeout" not in command_line

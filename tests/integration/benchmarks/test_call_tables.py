@@ -16,7 +16,7 @@ from tests.support.cases import nightly
 from tests.support.gluster.real_gluster import Missing
 
 
-@pytest.mark.parametrize(("name", "count"), [("local", 2 * 14 * 3), nightly("put", 5 * 4 + 5 * 3)])
+@pytest.mark.parametrize(("name", "count"), [("local", 2 * 16 * 2), nightly("put", 5 * 4 + 5 * 3)])
 def test_table_times_volgraph_and_the_floor_without_other_peers(tmp_path, monkeypatch, name, count):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     for peer in ("LocalGluster", "GlusterVolume", "Minio", "loop_image"):
@@ -54,6 +54,23 @@ def test_each_step_runs_on_all_systems_in_rotating_order_and_the_first_turn_is_d
     assert first.results["1"].wall == [9, 14]
 
 
+@pytest.mark.parametrize("steps", [calls._small_calls, calls._puts])
+def test_only_warm_rows_use_a_path_again(steps):
+    used = [(name, request.path) for turn in range(3) for name, request in steps(calls.Size(), turn).items()]
+    cold = [path for name, path in used if not name.endswith("warm")]
+
+    assert len(set(cold)) == len(cold)
+
+
+def test_cold_files_are_created_by_a_client_that_exits(tmp_path):
+    request = Request("stat", "/cold/", 2, existing=2)
+    with ExitStack() as stack:
+        (floor := systems.Floor(stack, str(tmp_path))).prepare([request])
+
+        assert floor.cpu_seconds() == 0, "no process is left"
+        assert floor.call(request) > 0
+
+
 def test_peer_that_exits_is_reported_with_its_last_words_and_removed(tmp_path, monkeypatch):
     (program := tmp_path / "minio").write_text("#!/bin/sh\necho starting >&2\necho no drives >&2\nexit 1\n")
     program.chmod(0o755)
@@ -61,7 +78,7 @@ def test_peer_that_exits_is_reported_with_its_last_words_and_removed(tmp_path, m
     monkeypatch.setattr(systems, "is_on_root_file_system", lambda directory: False)
 
     with ExitStack() as stack:
-        missing = calls._start_peer(stack, str(tmp_path), "MinIO", systems.Minio)
+        missing = calls._start_peer(stack, str(tmp_path), "MinIO", systems.Minio, [])
 
         assert str(missing) == "NOT RUN: MinIO (did not start: no drives)"
         assert list(tmp_path.iterdir()) == [program]

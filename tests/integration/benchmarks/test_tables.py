@@ -17,7 +17,6 @@ from tests.support.benchmarks import quick_run
 
 LOCAL_ROWS = {
     "io-mode": ["create + 4 KiB write + close", "stat", "4 KiB write", "4 KiB read"],
-    "copies": ["copied in", "copied out"],
     "profile": [f"{where}: {label}" for where in ("local", "served") for label in LABELS.values()],
     "trees": [
         "copy_in of 5 files",
@@ -32,34 +31,8 @@ LOCAL_ROWS = {
         "create + close, through the owner",
         "4 KiB write during a heal of 3 files",
     ],
-    "start": ["volgraph --help", "volgraph ls of a mirror"],
 }
 CURVES = ["lookup", "stat", "readdirp", "Volume.stat"]
-PATHS = {
-    "open file": [
-        "4 KiB random read",
-        "4 KiB random write",
-        "4 KiB random write, 16 writers",
-        "1 MiB sequential write",
-    ],
-    "paths": [
-        "create + 4 KiB write + close",
-        "stat",
-        "open + read + close",
-        "rename",
-        "unlink",
-        "1 MiB read",
-        "stat, six directories deep",
-    ],
-    "served paths": [
-        "create + 4 KiB write + close",
-        "stat",
-        "rename",
-        "unlink",
-        "create + 4 KiB write + close, 16 callers",
-        "stat, 16 callers",
-    ],
-}
 
 
 @pytest.mark.nightly
@@ -76,11 +49,10 @@ def test_local_tables_have_all_rows_with_figure_and_baseline(tmp_path: Path) -> 
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("table", ["cluster/unify", "trash"])
-def test_translator_tables_have_a_ratio_in_every_row(tmp_path, table):
-    _, tables = quick_run(tmp_path, table)
+def test_unify_table_has_a_ratio_in_every_row(tmp_path):
+    _, tables = quick_run(tmp_path, "cluster/unify")
 
-    assert min(row["ratio"] for row in tables[table].values()) > 0
+    assert min(row["ratio"] for row in tables["cluster/unify"].values()) > 0
 
 
 @pytest.mark.parametrize(("met", "status"), [(True, 0), (False, 1)])
@@ -115,16 +87,6 @@ def test_linear_memory_growth_misses_its_bound() -> None:
     sizes = [100, 200, 300, 400]
     assert as_row("bounded", sizes, [5 << 20, 6 << 20, 6 << 20, 7 << 20]).met is True
     assert as_row("growing", sizes, [10 << 20, 20 << 20, 30 << 20, 40 << 20]).met is False
-
-
-def test_path_benchmarks_run_without_glusterfs(tmp_path: Path) -> None:
-    printed, tables = quick_run(tmp_path, *PATHS, path=str(tmp_path))
-
-    assert {table: list(rows) for table, rows in tables.items()} == PATHS
-    for row in (row for rows in tables.values() for row in rows.values()):
-        assert row["ours"]["wall"]
-        assert not row["bound"]
-        assert row["ratio"] or f"NOT RUN: {row['not_run']}" in printed
 
 
 @pytest.mark.nightly
@@ -205,8 +167,8 @@ def test_cipher_table_has_row_for_each_direction(tmp_path):
 def test_recommended_mirror_table_compares_every_call_on_servers_and_counts_syncs():
     table = recommended_mirror(QUICK)
 
-    *calls, create_syncs, mkdir_syncs, move_syncs, wait = table.rows
-    assert len({row.name for row in calls}) == 2 * 11 + 2
-    assert max(float(create_syncs.figure), float(mkdir_syncs.figure)) < float(move_syncs.figure)
+    *calls, create_syncs, mkdir_syncs, wait = table.rows
+    assert len({row.name for row in calls}) == 11 + 2
+    assert max(float(create_syncs.figure), float(mkdir_syncs.figure)) < 1
     assert all(table.ratio(row) > 0 for row in calls)
     assert float(wait.figure) > 0
