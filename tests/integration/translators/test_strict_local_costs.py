@@ -2,15 +2,14 @@
 
 import asyncio
 import os
-import sys
 from collections import Counter
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager
 
 import pytest
 
 import volgraph
 from tests.support.rules import blame_mirror
-from tests.support.simulation.steady import counting_shortcuts
+from tests.support.simulation.steady import counting_shortcuts, python_calls
 from volgraph.testing import simulated
 from volgraph.translators import Afr, Posix
 
@@ -35,16 +34,6 @@ async def mirror(directory, build=Afr.recommended):
                 await vol.put(f"{DEEP}/{number}", BLOCK)
         synced.clear()
         yield vol, synced
-
-
-@contextmanager
-def python_calls():
-    counts = Counter()
-    sys.setprofile(lambda frame, event, argument: counts.update([event]))
-    try:
-        yield counts
-    finally:
-        sys.setprofile(None)
 
 
 async def calls_of(directory, build, operation):

@@ -8,6 +8,7 @@ from tempfile import TemporaryDirectory
 from unittest import mock
 
 import anyio
+import attrs
 
 import volgraph
 from tests.proofs.mutants.detectors import Mutant
@@ -16,7 +17,7 @@ from tests.proofs.mutants.strict import constant, returning, wrapping
 from tests.proofs.power_loss.states import scratch_directory
 from tests.support.simulation.steady import Disks, write_in_place
 from volgraph import testing
-from volgraph.graph import Call, Loc, XattropKind
+from volgraph.graph import Call, Fd, Loc, XattropKind
 from volgraph.translators import Afr, Client, Posix, Server
 from volgraph.translators.cluster.afr.strict import steady
 from volgraph.translators.cluster.afr.strict.holds import DIRTY_KEY, ONE
@@ -24,7 +25,7 @@ from volgraph.translators.cluster.afr.strict.reads import Reader
 from volgraph.translators.cluster.afr.strict.recovery import Hints
 from volgraph.translators.cluster.afr.strict.steady import SteadyReader
 from volgraph.translators.common.parking import RECORD_KEY
-from volgraph.translators.common.terms import Intent, Record
+from volgraph.translators.common.terms import Intent, Record, Term
 
 PATH = "/y/d/file"
 
@@ -216,6 +217,59 @@ async def copy_has_lost_its_data_in_a_failed_sync():
         assert await file.pread(3, 0) == b"old", "a copy whose sync has failed was read"
 
 
+@asynccontextmanager
+async def new_owner(xattrs, on):
+    """Yield the disks and a volume that has not seen `/file`. Only `a` has its last write, and `on` have the xattrs."""
+    with TemporaryDirectory(dir=scratch_directory()) as top:
+        disks = Disks(top)
+        async with disks.owner() as vol:
+            await vol.write_bytes("/file", b"old")
+            gfid = await gfid_of(vol, "/file")
+        async with disks.owner(read_subvolume="a") as vol:
+            await disks.bricks["a"].writev(Call(pid=-6), Fd(gfid), b"new", 0)
+            for name in on:
+                await disks.bricks[name].xattrop(Call(pid=-6), Loc(gfid), XattropKind.GET_AND_SET, xattrs)
+            await vol.stat("/")
+            yield disks, vol
+
+
+async def new_owner_finds_a_stale_copy():
+    async with new_owner({RECORD_KEY: Record(1, 1, 2).pack()}, on="bc") as (_, vol):
+        assert await vol.read_bytes("/file") == b"old", "the first read has used a stale copy"
+
+
+async def new_owner_finds_an_interrupted_write():
+    async with new_owner({DIRTY_KEY: ONE}, on="abc") as (disks, vol):
+        first = await vol.read_bytes("/file")
+        async with disks.without("a"):
+            assert await vol.read_bytes("/file") == first, "the first read has shown a write that was undone"
+
+
+async def directory_is_restored():
+    """A backup with an older term, and without a later entry, overwrites the copy on `a` in place."""
+    async with owner() as (disks, vol):
+        async with disks.without("c"):
+            await vol.write_bytes("/y/d/later", b"")
+        await vol.heal()
+        await become_steady(vol)
+        loc = Loc(await gfid_of(vol, "/y/d"))
+        await disks.bricks["a"].xattrop(Call(pid=-6), loc, XattropKind.GET_AND_SET, {RECORD_KEY: Record().pack()})
+        (disks.top / "a/y/d/later").unlink()
+        assert "later" in await vol.listdir("/y/d"), "a restored directory was listed"
+
+
+async def xattrs_are_restored():
+    """A backup with an older term has the same size and mtime."""
+    async with owner() as (disks, vol):
+        async with disks.without("c"):
+            await vol.setxattr(PATH, "user.key", b"new")
+        await vol.heal()
+        await become_steady(vol)
+        backup = {RECORD_KEY: Record().pack(), "user.key": b"old"}
+        await disks.bricks["a"].setxattr(Call(pid=-6), Loc(await gfid_of(vol, PATH)), backup)
+        assert await vol.getxattr(PATH, "user.key") == b"new", "a restored copy has supplied an xattr"
+
+
 # --- the bugs ---------------------------------------------------------------------------------------------------------
 
 
@@ -231,6 +285,13 @@ def any_idle_hold_suffices(real, reader, gfid):
 def any_complete_hold_suffices(real, reader, gfid):
     hold = reader._holds.held(gfid)
     return real(reader, gfid) if hold is None else len(hold.current) == hold.replicas
+
+
+def common_term_without(**changes):
+    def common_term(real, found):
+        return real([attrs.evolve(each, **changes) for each in found])
+
+    return wrapping(steady, "_common_term", common_term)
 
 
 def entries_are_never_forgotten():
@@ -308,5 +369,29 @@ STEADY = (
         "the state of the copy that is read is not checked",
         partial(mock.patch.object, steady, "SOUND_STATE", mock.ANY),
         by(copy_has_lost_its_data_in_a_failed_sync),
+    ),
+    Mutant(
+        "SO12",
+        "copies of different terms become steady at their first stat",
+        common_term_without(term=Term()),
+        by(new_owner_finds_a_stale_copy),
+    ),
+    Mutant(
+        "SO13",
+        "dirty copies become steady at their first stat",
+        common_term_without(dirty=False),
+        by(new_owner_finds_an_interrupted_write),
+    ),
+    Mutant(
+        "SO14",
+        "the term of the directory that is listed is not checked",
+        returning(SteadyReader, "_has_known_term", True),
+        by(directory_is_restored),
+    ),
+    Mutant(
+        "SO15",
+        "the term of the copy that supplies an xattr is not checked",
+        returning(SteadyReader, "_has_known_term", True),
+        by(xattrs_are_restored),
     ),
 )

@@ -122,8 +122,8 @@ class Disks:
 
 @contextmanager
 def counting_shortcuts(counts):
-    """Count the stats and the reads that rule 60 has answered."""
-    resolve, read = SteadyReader.resolve, SteadyReader.read
+    """Count the stats, reads and listings that rule 60 has answered."""
+    resolve, read, page = SteadyReader.resolve, SteadyReader.read, SteadyReader.page
 
     def counted_resolve(*args):
         found = resolve(*args)
@@ -135,8 +135,23 @@ def counting_shortcuts(counts):
         counts["steady reads"] += found is not None
         return found
 
-    with mock.patch.multiple(SteadyReader, resolve=counted_resolve, read=counted_read):
+    async def counted_page(*args):
+        if (found := await page(*args)) is not None:
+            counts["steady listings"] += 1
+        return found
+
+    with mock.patch.multiple(SteadyReader, resolve=counted_resolve, read=counted_read, page=counted_page):
         yield
+
+
+@contextmanager
+def python_calls():
+    counts = Counter()
+    sys.setprofile(lambda frame, event, argument: counts.update([event]))
+    try:
+        yield counts
+    finally:
+        sys.setprofile(None)
 
 
 class Run:
@@ -195,6 +210,9 @@ class Run:
         try:
             if kind == "data":
                 value = await vol.read_bytes(path)
+            elif kind == "name" and self.rng.random() < 0.5:
+                directory, name = os.path.split(path)
+                value = name in await vol.listdir(directory)
             else:
                 mode = (await vol.stat(path)).st_mode & 0o777
                 value = mode if kind == "mode" else True
