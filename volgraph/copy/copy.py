@@ -415,7 +415,7 @@ class Copy:
     async def _file(self, item: _Item) -> None:
         async with self.source.reading(item.here, item.is_top) as reader:
             try:
-                if not (await self._create_inline(item, reader) or await self._create(item, reader)):
+                if not await self._create(item, reader):
                     await self._overwrite(item, reader)
             except PermissionError:
                 if not await self._is_identical(item, reader):
@@ -424,7 +424,8 @@ class Copy:
     async def _create(self, item: _Item, reader: Reader) -> bool:
         """Create a file and write its data. Return False if the name is taken, unless the item is `only_new`."""
         try:
-            await self._write_in_place(item, reader, only_new=True)
+            if not await self._create_inline(item, reader):
+                await self._write_in_place(item, reader, only_new=True)
         except FileExistsError:
             if item.only_new:
                 raise

@@ -15,7 +15,14 @@ import re
 import shutil
 import stat as mode_bits
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
-from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, contextmanager
+from contextlib import (
+    AbstractAsyncContextManager,
+    ExitStack,
+    asynccontextmanager,
+    contextmanager,
+    nullcontext,
+    suppress,
+)
 from typing import NamedTuple, Protocol
 
 import anyio
@@ -212,7 +219,7 @@ class Tree(Protocol):
 
         `begun` is called as soon as that has happened, even if the caller is cancelled meanwhile. An existing file is
         left unchanged with ENOSPC if there is no space for `needs` bytes, and with EEXIST if `only_new` is true. With
-        `keeps`, it is not truncated.
+        `keeps`, the file must exist, and is not truncated.
         """
         ...
 
@@ -235,7 +242,7 @@ class Tree(Protocol):
     async def make_whole(
         self, path: str, follow: bool, st: os.stat_result, contents: Buffer, xattrs: Mapping[str, bytes]
     ) -> bool:
-        """Create a file that gets its name only once complete. Return False if unsupported or the name is taken."""
+        """Create a file that gets its name only once complete. Return False if the caller must use `writing`."""
         ...
 
     async def mkdir(self, path: str) -> None: ...
@@ -483,15 +490,14 @@ class LocalTree:
     ) -> AsyncIterator[LocalWriter]:
         with ExitStack() as stack:
             made: Identity | None = None
-            try:
-                creating = opened(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, follow)
-                fd = self._names.create(path, lambda: stack.enter_context(creating))
-                made = identity_of(os.fstat(fd))
-            except FileExistsError:
-                if only_new:
-                    raise
+            if not keeps:
+                with nullcontext() if only_new else suppress(FileExistsError):
+                    creating = opened(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, follow)
+                    fd = self._names.create(path, lambda: stack.enter_context(creating))
+                    made = identity_of(os.fstat(fd))
+            if made is None:
                 require_free_space(path, follow, needs)
-                fd = stack.enter_context(opened(path, os.O_WRONLY | os.O_CREAT | (0 if keeps else os.O_TRUNC), follow))
+                fd = stack.enter_context(opened(path, os.O_WRONLY | (0 if keeps else os.O_CREAT | os.O_TRUNC), follow))
             begun(made)
             writer = LocalWriter(path, fd)
             yield writer
@@ -662,7 +668,7 @@ def naming(path: str) -> Iterator[None]:
 # --- volumes ----------------------------------------------------------------------------------------------------------
 
 WRITE, NEW = Mode.parse("wb"), Mode.parse("xb")
-OVER = Mode(readable=False, writable=True, create=True, exclusive=False, truncate=False, append=False)
+OVER = Mode(readable=False, writable=True, create=False, exclusive=False, truncate=False, append=False)
 
 
 @define
@@ -871,14 +877,13 @@ class VolumeTree:
     async def _create_or_truncate(
         self, path: str, follow: bool, needs: int, only_new: bool, keeps: bool
     ) -> tuple[File, Identity | None]:
-        try:
-            file = await self.volume._open(path, NEW, PRIVATE, follow, needs)
-            return file, (0, file._fd.gfid.ino)
-        except FileExistsError:
-            if only_new:
-                raise
+        if not keeps:
+            with nullcontext() if only_new else suppress(FileExistsError):
+                file = await self.volume._open(path, NEW, PRIVATE, follow, needs)
+                return file, (0, file._fd.gfid.ino)
+        if needs:
             await self.require_free_space(path, follow, needs)
-            return await self.volume._open(path, OVER if keeps else WRITE, PRIVATE, follow), None
+        return await self.volume._open(path, OVER if keeps else WRITE, PRIVATE, follow), None
 
     async def require_free_space(self, path: str, follow: bool, needs: int) -> None:
         """Raise ENOSPC if `needs` bytes are known not to fit in place of the existing file."""

@@ -99,6 +99,23 @@ async def test_repeated_copy_needs_no_space_and_updates_attributes(tmp_path):
         assert (await vol.read_bytes("/f"), (await vol.stat("/f")).st_mode) == (NEW, 0o100640)
 
 
+@pytest.mark.parametrize("direction", ["in", "out"])
+async def test_file_that_vanishes_after_its_comparison_is_not_left_empty(scratch, tmp_path, monkeypatch, direction):
+    (tmp_path / "f").write_bytes(b"data")
+    await scratch.copy_in(tmp_path / "f", "/f")
+    compare = Copy._may_keep_data
+
+    async def compare_and_remove(copy, item, *args):
+        is_same = await compare(copy, item, *args)
+        await copy.target.unlink(item.there)
+        return is_same
+
+    monkeypatch.setattr(Copy, "_may_keep_data", compare_and_remove)
+    with pytest.raises(FileNotFoundError):
+        await (scratch.copy_in(tmp_path / "f", "/f") if direction == "in" else scratch.copy_out("/f", tmp_path / "f"))
+    assert [await scratch.exists("/f"), (tmp_path / "f").exists()] == [direction == "out", direction == "in"]
+
+
 async def test_equal_size_and_mtime_do_not_skip_other_data(scratch, tmp_path):
     for data in (b"one", b"two"):
         (tmp_path / "f").write_bytes(data)
