@@ -1,4 +1,4 @@
-"""The recommended mirror on local directories: Python calls per read, and syncs per `put`."""
+"""The recommended mirror on local directories: Python calls per read and change, and syncs per `put`."""
 
 import asyncio
 import os
@@ -87,3 +87,30 @@ async def test_puts_sync_only_what_has_changed_and_share_their_directory(
         on_a = [path for path in synced if path.startswith(f"{tmp_path}/a/")]
     assert 1 < len(on_a) / CALLS <= syncs_max
     assert 0 < sum(path.endswith(DEEP) for path in on_a) / CALLS <= of_directory_max
+
+
+async def write_and_sync(vol, file, path):
+    await file.write(b"line")
+    await file.fsync()
+
+
+async def chmod_and_release(vol, file, path):
+    await vol.chmod(path, 0o600)
+    await vol.graph.top.eager_locks.close_all()
+
+
+@pytest.mark.parametrize(
+    ("operation", "calls_max"),
+    [(chmod_and_release, 1400), (lambda vol, file, path: file.write(b"line"), 265), (write_and_sync, 620)],
+    ids=["chmod", "write", "write and fsync"],
+)
+async def test_change_makes_few_python_calls(tmp_path, operation, calls_max):
+    async with mirror(tmp_path) as (vol, synced), vol.open(f"{DEEP}/0", "r+b") as file:
+        await asyncio.sleep(3)
+        synced.clear()
+        with python_calls() as counts:
+            for number in range(CALLS):
+                await operation(vol, file, f"{DEEP}/{number}")
+        syncs = len(synced) / 3 / CALLS
+    assert 0 <= syncs - (operation is write_and_sync) < 0.2, "the files share the syncs of their marks"
+    assert counts["call"] / CALLS <= calls_max
