@@ -10,6 +10,7 @@ import pytest
 import volgraph
 from benchmarks.counts import ROUND_TRIP_SECONDS, CountingNetwork
 from volgraph import Translator
+from volgraph.graph import ROOT_GFID, Call, Fd, Loc
 from volgraph.testing import simulated
 from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Client, Memory, Server, Trash
@@ -164,6 +165,36 @@ async def test_listing_costs_requests_per_page(state, monkeypatch):
 
         assert len(found) == 151
         assert requests.total() < 60
+
+
+async def listed_file(c):
+    """Return a function that reads a file which the reader knows only from a listing."""
+    await c.writer.mkdir("/cold")
+    await c.writer.write_bytes("/cold/file", b"old")
+    await anyio.sleep(SETTLE_SECONDS)
+    top = c.reader.graph.top
+    directory = (await top.lookup(Call(), Loc(parent=ROOT_GFID, name=b"cold"))).iatt
+    (file,) = (await top.readdirp(Call(), Fd(directory.gfid, is_dir=True), 4096, 0)).entries
+    return lambda: c.cost(top.readv(Call(), Fd(file.iatt.gfid), 100, 0))
+
+
+async def test_first_read_of_a_listed_file_asks_a_bare_majority():
+    async with cluster() as c:
+        read = await listed_file(c)
+
+        reply, round_trips, requests = await read()
+
+        assert (reply.data, round_trips, requests["readv"], requests["lookup"]) == (b"old", 1, 1, 1)
+
+
+@pytest.mark.parametrize("stale", "abc")
+async def test_listed_copy_is_not_read_once_it_has_missed_a_write(stale):
+    async with cluster() as c:
+        read = await listed_file(c)
+        await c.reach(reader="abc", writer="abc".replace(stale, ""))
+        await write_in_place(c.writer, "/cold/file", b"new")
+
+        assert (await read())[0].data == b"new"
 
 
 async def test_stat_takes_one_round_trip_during_an_outage_and_after_it():
