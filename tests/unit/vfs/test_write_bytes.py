@@ -1,6 +1,7 @@
 """`write_bytes` replaces an existing file, and changes nothing but its contents."""
 
 import errno
+import os
 
 import anyio
 import pytest
@@ -82,6 +83,20 @@ async def test_open_file_of_another_client_keeps_the_old_version(scratch):
     async with volgraph.Volume(scratch.graph).open("/f") as file:
         await scratch.write_text("/f", "new")
         assert (await file.read(), await scratch.read_bytes("/f")) == (b"old", b"new")
+
+
+async def test_plugin_that_refuses_an_open_still_protects_the_file():
+    class WriteOnce(volgraph.Translator):
+        async def open(self, call, loc, flags, fd):
+            if flags & (os.O_WRONLY | os.O_RDWR):
+                raise volgraph.fail(errno.EROFS)
+            return await self.child.open(call, loc, flags, fd)
+
+    async with volgraph.open(WriteOnce("once", [Memory("disk")])) as vol:
+        await vol.write_bytes("/f", b"old")
+        with pytest.raises(OSError, match=os.strerror(errno.EROFS)):
+            await vol.write_bytes("/f", b"new")
+        assert await vol.read_bytes("/f") == b"old"
 
 
 async def test_hard_links_see_the_new_contents(scratch):
