@@ -13,6 +13,7 @@ Suggested reading order:
     entry_ops   handlers for directory entries and attributes
     readdir     handlers for open directories
     file_ops    handlers for open files and locks
+    readahead   small files that are read together with their open
     retries     system calls that the kernel repeats after ESTALE
     siblings    batched revalidation of expired entries
     xattr_cache absent ACLs and labels, for `ls -l`

@@ -33,6 +33,7 @@ from .file_ops import Files, Locks
 from .groups import may_clear_set_gid, with_relevant_groups
 from .inodes import Node
 from .interrupts import READING, RELEASING, UNORDERED, Interrupts
+from .readahead import ReadAhead
 from .readdir import Directories
 from .self_copy import SelfCopyGuard
 from .session import Session, SharedMemory
@@ -90,7 +91,8 @@ def answering(session: Session) -> dict[int, RequestHandler]:
         session.graph.tasks.start(attributes.remember_root())
     memory = SharedMemory(session)
     locks = Locks(session, memory)
-    names, files = Names(session, memory, attributes.self_copy), Files(session, locks, memory, attributes)
+    names = Names(session, memory, attributes.self_copy)
+    files = Files(session, locks, memory, attributes, ReadAhead(session))
     handlers: dict[int, RequestHandler] = {
         Request.LOOKUP: names.lookup,
         Request.GETATTR: attributes.getattr,

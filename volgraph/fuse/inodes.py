@@ -12,11 +12,13 @@ from attrs import define
 from volgraph.graph import (
     NULL_GFID,
     ROOT_GFID,
+    Buffer,
     Call,
     Fd,
     Gfid,
     Iatt,
     Loc,
+    ReplyFuture,
     fail,
 )
 
@@ -89,6 +91,10 @@ class Node:
     permissions: int = 0
     acl: bytes = b""
     """The `permissions_of` the attributes, and the access ACL, that were last reported to the kernel."""
+    size: int = 0
+    """The size that was last reported."""
+    contents: ReplyFuture[Buffer | None] | None = None
+    """What `ReadAhead` has requested. It lasts only while the file is open, has no writer, and shows no change."""
 
     named_until: float = 0.0
     """The time until which a path is known to lead to the object."""
@@ -98,6 +104,8 @@ class Node:
 
     ctime_is_provisional: bool = False
     """True if the kernel may have a ctime from before a mirror's delayed post-op, which will advance it."""
+    awaits_post_op: bool = False
+    """True if the attributes that were last reported are those of this mount's own change, before its post-op."""
     newly_opened: bool = False
     """True from an open until a stat has asked for the final ctime of a write."""
 
@@ -133,7 +141,7 @@ class Node:
         No step of a file is hidden, because a mirror's bookkeeping looks exactly like a rename or an edit that restores
         the mtime. A step back comes from another replica, which has a slower clock or has missed a rename.
         """
-        ctime_ns = iatt.st.st_ctime_ns
+        ctime_ns, self.awaits_post_op = iatt.st.st_ctime_ns, False
         if self._volume_ctime_ns is None:
             self._reported_ctime_ns = ctime_ns
             self.ctime_is_provisional = abs(time_ns() - ctime_ns) < RECENT_NS
@@ -144,6 +152,7 @@ class Node:
             self.ctime_is_provisional = True
         self._volume_ctime_ns, self._rest = ctime_ns, _rest_of(iatt)
         self._directory_mtime_ns = iatt.mtime_ns if self.is_directory else None
+        self.size, self.contents = iatt.size, None
         return self._reported_ctime_ns
 
     @property
@@ -174,13 +183,14 @@ class Node:
         return step == 0 or may_be_post_op
 
     def differs_in_time(self, iatt: Iatt) -> bool:
-        """Return whether `iatt` differs only in its times from what was last reported."""
-        return iatt.st.st_ctime_ns != self._volume_ctime_ns and _rest_of(iatt) == self._rest
+        """Return whether `iatt` differs only in its times from what was last reported, and no post-op explains that."""
+        has_stepped = iatt.st.st_ctime_ns != self._volume_ctime_ns and not self.awaits_post_op
+        return has_stepped and _rest_of(iatt) == self._rest
 
     def ask_again(self) -> None:
         """Record that the object may have changed: it may have an ACL, label or capabilities, and a new ctime."""
         self.xattrs, self.no_capability_until = UNKNOWN_XATTRS, 0.0
-        self._directory_mtime_ns = None
+        self._directory_mtime_ns = self.contents = None
 
 
 def _rest_of(iatt: Iatt) -> int:
@@ -389,6 +399,8 @@ class Nodes:
         file = self._files[self._file_counter] = OpenFile(self._file_counter, node, fd)
         node.opened += (file,)
         node.newly_opened = True
+        if file.writable:
+            node.contents = None
         return file
 
     def closed(self, file: OpenFile) -> set[Fd]:
@@ -399,7 +411,7 @@ class Nodes:
             node.opened = tuple(other for other in node.opened if other is not file)
             return {file.fd} - _fds_of(node)
         unused = {file.fd} if node.guard is None else {file.fd, node.guard}
-        node.opened, node.written, node.guard = (), False, None
+        node.opened, node.written, node.guard, node.contents = (), False, None, None
         self._drop_unused(node)
         return unused
 

@@ -13,7 +13,6 @@ from .inodes import KnownXattrs, Node, Nodes
 LABEL = "security.selinux"
 LS_KEYS = {ACCESS: 0, DEFAULT: 0, LABEL: 0}
 """The xattrs that `ls -l` queries for each entry, as the xdata that requests them."""
-PENDING_MAX = 4096
 
 
 def ls_keys_in(xdata: Xdata | None) -> tuple[str, ...]:
@@ -27,29 +26,13 @@ class XattrCache:
     _nodes: Nodes
     generation: int = field(init=False, default=0)
     """The number of setxattr requests that have ended. Read it before sending a request, and pass it to `store`."""
-    _pending: dict[Gfid, KnownXattrs] = field(init=False, factory=dict)
-    """The results for listed directories that have no node yet. The kernel looks each of them up next."""
 
     def store(self, gfid: Gfid, xdata: Xdata | None, until: float, generation: int) -> None:
         """Cache the reply to a request for `LS_KEYS`, unless a setxattr may have overtaken it."""
-        if generation != self.generation:
-            return
-        known = KnownXattrs(ls_keys_in(xdata), until)
-        if (node := self._nodes.known(gfid)) is not None:
-            node.xattrs = known
-            return
-        if len(self._pending) >= PENDING_MAX:
-            self._pending.clear()
-        self._pending[gfid] = known
-
-    def attach(self, node: Node) -> None:
-        """Give a node the result that was stored before it existed, if there is one."""
-        node.xattrs = self._pending.pop(node.gfid, node.xattrs)
+        if generation == self.generation and (node := self._nodes.known(gfid)) is not None:
+            node.xattrs = KnownXattrs(ls_keys_in(xdata), until)
 
     def invalidate(self, node: Node) -> None:
         """Discard a node's result after a setxattr, and all replies that are in flight."""
         self.generation += 1
         node.ask_again()
-
-    def discard_pending(self) -> None:
-        self._pending.clear()

@@ -4,7 +4,7 @@ import pytest
 
 import volgraph
 from tests.support.fuse.fake_kernel import fake_kernel, mount_graph
-from tests.support.mirrors import disk_mirror
+from tests.support.mirrors import disk_mirror, recommended_memory_mirror
 from volgraph.fuse import abi, readdir
 from volgraph.fuse.abi import Request
 from volgraph.graph import Gfid
@@ -145,3 +145,44 @@ def test_oldest_listings_are_forgotten_but_never_the_latest_two(monkeypatch):
     listings[0].dirents *= 100
     recent.store(listings[0])
     assert [recent.find(each.directory, 0) for each in listings] == [listings[0], None, None, listings[3]]
+
+
+# --- attributes -------------------------------------------------------------------------------------------------------
+
+
+async def listed_nodes(mount, directory=abi.ROOT):
+    """Return the node ID of each entry with a short name. It is 0 if the kernel must look the entry up."""
+    handle = abi.OPENED.unpack(await mount.request(Request.OPENDIR, abi.OPEN.pack(0, 0), directory))[0]
+    reply = await mount.request(Request.READDIRPLUS, abi.IO.pack(handle, 0, 4096, 0, 0, 0, 0), directory)
+    size = abi.ENTRY.size + abi.DIRENT.size + 8
+    entries = [reply[start : start + size] for start in range(2 * size, len(reply), size)]
+    return {abi.dirent_name(each[abi.ENTRY.size :]).decode(): abi.ENTRY.unpack_from(each)[0] for each in entries}
+
+
+@pytest.mark.parametrize("is_mirror", [True, False], ids=["strict mirror", "distribute"])
+async def test_subdirectory_needs_a_lookup_only_if_it_spans_subvolumes(is_mirror):
+    top = recommended_memory_mirror() if is_mirror else Distribute("spread", [Memory("a"), Memory("b")])
+    async with volgraph.open(top) as volume, mount_graph(volume.graph) as mount:
+        await volume.mkdir("/d")
+        assert bool((await listed_nodes(mount))["d"]) == is_mirror
+
+
+async def test_subdirectory_that_another_client_has_moved_needs_a_lookup():
+    async with volgraph.open(Memory("brick")) as volume, mount_graph(volume.graph) as mount:
+        for name in ("/d", "/to"):
+            await volume.mkdir(name)
+        target = (await listed_nodes(mount))["to"]
+        await volume.rename("/d", "/to/d")
+        await volume.chmod("/to/d", 0o700)  # so that it differs in more than its times
+        assert await listed_nodes(mount, target) == {"d": 0}
+
+
+async def test_only_the_post_op_of_an_own_change_explains_a_listed_ctime():
+    async with volgraph.open(recommended_memory_mirror()) as volume, mount_graph(volume.graph) as mount:
+        await volume.write_bytes("/f", b"")
+        node = (await listed_nodes(mount))["f"]
+        await mount.request(Request.SETATTR, abi.SETATTR.pack(abi.SET_MODE, *[0] * 10, 0o600, 0, 0, 0, 0), node)
+        await volume.graph.top.rest()
+        assert await listed_nodes(mount) == {"f": node}
+        await volume.chmod("/f", 0o600)
+        assert await listed_nodes(mount) == {"f": 0}

@@ -10,7 +10,7 @@ import pytest
 import volgraph
 from tests.support.fuse.fake_kernel import FakeKernel, Refused, mount_graph
 from tests.support.mirror_kinds import RECOMMENDED
-from volgraph.fuse import abi, xattr_cache
+from volgraph.fuse import abi
 from volgraph.fuse.abi import Request
 from volgraph.fuse.mount import Invalidator
 from volgraph.fuse.xattr_cache import LABEL, LS_KEYS
@@ -202,15 +202,6 @@ async def test_notification_discards_xattrs_of_directory_that_is_only_listed(mon
         invalidator._heard(ObjectsChanged(mount.session.top))
         await invalidator.stop()
         assert await mount.xattrs(await mount.look_up()) == {DEFAULT: ACL}
-
-
-async def test_xattrs_of_directories_that_are_only_listed_are_bounded(monkeypatch):
-    monkeypatch.setattr(xattr_cache, "PENDING_MAX", 3)
-    async with mounted() as mount:
-        for number in range(10):
-            await mount.other.mkdir(f"/{number}")
-        await mount.list_root()
-        assert 0 < len(mount.session.xattrs._pending) <= 3
 
 
 class OmitsXattrs(Translator):
