@@ -13,7 +13,7 @@ import volgraph
 from tests.support.simulation.steady import python_calls
 from volgraph.graph import Call, Gfid, Loc, XattropKind
 from volgraph.testing import simulated
-from volgraph.translators import Afr, Cipher, Posix, Trash
+from volgraph.translators import Afr, Cipher, Memory, Posix, Trash
 from volgraph.translators.common.parking import RECORD_KEY
 from volgraph.translators.common.terms import Record
 
@@ -213,3 +213,12 @@ async def test_directory_that_outgrows_one_page_is_listed_whole(tmp_path, monkey
     monkeypatch.setattr("volgraph.translators.storage.posix.fops.readdir.LISTING_BYTES_MAX", 400)
     async with new_owner(tmp_path, "abc", 9) as owner:
         assert await walked(owner.vol) == [([], list("012345678"))]
+
+
+async def test_owner_cannot_list_a_small_directory_without_read_permission():
+    async with volgraph.open(Memory("brick")) as vol:
+        await vol.mkdir("/d", 0o300)
+        await vol.chown("/d", 1000, 1000)
+        vol._caller.call.uid = 1000
+        with pytest.raises(PermissionError):
+            await vol.listdir("/d")

@@ -17,13 +17,16 @@ import volgraph
 from tests.support.cases import nightly_except
 from tests.support.cluster.damaged_blocks import TEXT, BadSectors, mirror_of
 from tests.support.mirrors import recommended_lines
-from volgraph.graph import fail
+from volgraph.graph import ROOT_GFID, Call, Loc, Translator, XattropKind, fail
+from volgraph.graph.xdata import CONTENT_KEY
 from volgraph.testing import check_conformance
 from volgraph.testing.conformance import contracts
 from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Cipher, Memory
 from volgraph.translators.base import BlockTransform, Files
+from volgraph.translators.cluster.afr.strict.holds import DIRTY_KEY, ONE
 from volgraph.translators.common.encryption import Key
+from volgraph.translators.common.parking import RECORD_KEY
 
 KEY = Key(b"\x11" * 32)
 LARGE = random.Random(1).randbytes(600_000)
@@ -124,6 +127,29 @@ async def test_unreadable_block_is_not_rewritten_from_copies_that_differ():
         assert not (await m.vol.heal()).healed
         assert (await m.vol.heal(verify=True)).split_brain
         assert [m.bricks[name].image()["/f"].content == TEXT for name in "abc"] == [False, True, True]
+
+
+@virtual
+async def test_lookup_of_a_file_that_cannot_be_recovered_has_no_contents():
+    """The copies of an interrupted write differ, and no disk has space for a recovery."""
+
+    def refuse_records(xattrop, call, loc, kind, values):
+        if RECORD_KEY in values:
+            raise fail(errno.ENOSPC)
+        return xattrop(call, loc, kind, values)
+
+    async with mirror_of(Translator) as m:
+        top, internal = m.vol.graph.top, Call(pid=-6)
+        gfid = (await Files(top).iatt("/f")).gfid
+        for offset, (name, brick) in enumerate(m.bricks.items()):
+            await brick.xattrop(internal, Loc(gfid), XattropKind.GET_AND_SET, {DIRTY_KEY: ONE})
+            await m.flip(name, offset)
+            m.layers[name].xattrop = partial(refuse_records, m.layers[name].xattrop)
+
+        found = await top.lookup(Call(xdata={CONTENT_KEY: len(TEXT)}), Loc(parent=ROOT_GFID, name=b"f"))
+
+        assert found.iatt.size == len(TEXT)
+        assert CONTENT_KEY not in (found.xdata or {})
 
 
 # --- transforms -------------------------------------------------------------------------------------------------------
