@@ -11,6 +11,7 @@ import pytest
 import volgraph
 from tests.support.cases import soak_except
 from tests.support.rules import blame_mirror
+from tests.support.trash import trashed_files
 from volgraph import nothing_changed, testing
 from volgraph.graph import FOPS
 from volgraph.graph.features import INLINE_BYTES_MAX
@@ -86,6 +87,8 @@ async def interrupted_at(step, stack, keep, data):
         with suppress(OSError):  # the read decides
             await vol.heal()
         found = await vol.read_bytes("/d/f")
+        if stack == "trash" and found != OLD:
+            assert ("/d/f", OLD) in await trashed_files(vol), f"step {step}: the old version is lost"
 
     allowed = {OLD, data}
     if failure is None and keep == "all":

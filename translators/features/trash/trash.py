@@ -91,8 +91,8 @@ CLEANED_MAX = 16  # per directory; they must fit into its record
 FULL = (errno.ENOSPC, errno.EDQUOT)
 REFUSED = (errno.EACCES, errno.EPERM, errno.EBADF, errno.EROFS)
 """The errors after which a file's contents are certainly unchanged."""
-CANNOT_SYNC = (errno.ENOTCONN, errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL, *FULL, *REFUSED)
-"""The errors of a child that cannot sync a directory at all, such as a pool with an offline disk."""
+CANNOT_SYNC = (errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL, *FULL, *REFUSED)
+"""The errors of a child that cannot sync a directory at all. An outage is none: the change could outlast it."""
 NO_HARD_LINK = (errno.EPERM, errno.EOPNOTSUPP, errno.EXDEV)
 ALLOCATING_FOPS = ("create", "mknod", "mkdir", "symlink", "link", "writev", "fallocate", "zerofill", "copy_file_range")
 TRUNCATING_FOPS = ("open", "create", "truncate", "ftruncate", "setattr", "fsetattr")
@@ -728,7 +728,7 @@ class Trash(ChangeHook, Placed):
                 _remember(self._durable, directory, None)
 
     async def _sync_directory(self, gfid: Gfid, item: Gfid) -> None:
-        """The call is internal, because an earlier lost item must not fail this change."""
+        """A pool needs only the disk with the item. The call is internal, so no earlier loss fails this change."""
         call = Call(pid=-1, xdata={SYNC_FOR_KEY: bytes(item)})
         await self.child.fsyncdir(call, Fd(gfid, os.O_RDONLY | host.O_DIRECTORY, is_dir=True))
 

@@ -575,6 +575,30 @@ async def test_power_loss_after_overwrite_keeps_old_version(loss, keep):
             assert await trashed_files(vol) == [("/d/f", b"old")]
 
 
+@pytest.mark.parametrize("loss", ["rewrite", "truncate"])
+async def test_change_is_not_sent_if_an_outage_interrupts_the_sync_of_its_item(loss):
+    injected = {}
+    async with opened(failing_brick(injected)) as vol:
+        await vol.write_bytes("/f", b"old")
+        injected.update(fsyncdir=errno.ENOTCONN)
+
+        assert await error_of(LOSSES[loss](vol, "/f")) == errno.ENOTCONN
+        assert await vol.read_bytes("/f") == b"old"
+
+
+@pytest.mark.parametrize("loss", ["rewrite", "truncate", "unlink"])
+async def test_item_is_kept_while_another_disk_of_a_pool_is_offline(loss):
+    child = CHILDREN["unify"]()
+    async with opened(child) as vol:
+        for path in "/first", "/f":
+            await vol.write_bytes(path, b"old")
+        await LOSSES[loss](vol, "/first")
+        next(disk for disk in child.children if "/f" not in disk.image()).crash()
+        await LOSSES[loss](vol, "/f")
+
+        assert await trashed_files(vol, "/f") == [("/f", b"old")]
+
+
 # --- the testing kit --------------------------------------------------------------------------------------------------
 
 
