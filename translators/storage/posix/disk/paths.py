@@ -3,7 +3,7 @@
 import errno
 import os
 import stat as mode_bits
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import lru_cache
 
 from attrs import define
@@ -139,6 +139,16 @@ def is_at(disk: Disk, dir_fd: int, name: bytes, st: os.stat_result) -> bool:
     except OSError:
         return False
     return (there.st_dev, there.st_ino) == (st.st_dev, st.st_ino)
+
+
+def close_all(disk: Disk, descriptors: Sequence[int]) -> None:
+    """Close each descriptor, even if closing another fails."""
+    for position, descriptor in enumerate(descriptors):
+        try:
+            disk.close(descriptor)
+        except BaseException:
+            close_all(disk, descriptors[position + 1 :])
+            raise
 
 
 def exists(disk: Disk, name: bytes, dir_fd: int) -> bool:
