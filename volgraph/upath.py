@@ -52,7 +52,7 @@ class VolumePath(UPath):
         """Write as through a file in mode `wb`. A small file needs no open, unless a transaction defers the write."""
         view, fs, path = memoryview(data), self.fs, self.path
         if fs._intrans or view.nbytes > INLINE_BYTES_MAX:
-            return super().write_bytes(view)
+            return super().write_bytes(data)
         return int(fs._write_bytes(path, bytes(view)))
 
     def read_text(self, encoding: str | None = None, errors: str | None = None, newline: str | None = None) -> str:
