@@ -37,7 +37,7 @@ class ReadAhead:
         is_plain_read = flags & (os.O_ACCMODE | host.O_NOATIME) == os.O_RDONLY
         if not uses_page_cache or not is_plain_read or node.opened or not 0 < node.size <= BYTES_MAX:
             return
-        if features_of(session.top).inline_contents and any(each.remote for each in session.graph.nodes):
+        if any(each.remote for each in session.graph.nodes) and features_of(session.top).inline_contents:
             node.contents = session.graph.tasks.start(self._fetch(caller.brief, node, node.size))
 
     async def _fetch(self, call: Call, node: Node, size: int) -> Buffer | None:

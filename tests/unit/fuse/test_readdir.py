@@ -4,7 +4,7 @@ import pytest
 
 import volgraph
 from tests.support.fuse.fake_kernel import fake_kernel, mount_graph
-from tests.support.mirrors import disk_mirror, recommended_memory_mirror
+from tests.support.mirrors import disk_mirror, recommended_disk_mirror, recommended_memory_mirror
 from volgraph.fuse import abi, readdir
 from volgraph.fuse.abi import Request
 from volgraph.graph import Gfid
@@ -186,3 +186,18 @@ async def test_only_the_post_op_of_an_own_change_explains_a_listed_ctime():
         assert await listed_nodes(mount) == {"f": node}
         await volume.chmod("/f", 0o600)
         assert await listed_nodes(mount) == {"f": 0}
+
+
+@pytest.mark.linux
+async def test_cold_file_that_was_only_listed_is_resolved_without_fops(tmp_path):
+    bricks = [tmp_path / name for name in "abc"]
+    for brick in bricks:
+        brick.mkdir()
+    async with volgraph.open(recommended_disk_mirror(*bricks)) as volume:
+        await volume.mkdir("/d")
+        await volume.write_bytes("/d/f", b"")
+    async with volgraph.open(recommended_disk_mirror(*bricks)) as volume, mount_graph(volume.graph) as mount:
+        node = (await listed_nodes(mount, (await listed_nodes(mount))["d"]))["f"]
+        session = mount.device.session
+        found = session.resolve_node(session.callers.of((0, 0, 0)), session.nodes[node])
+        assert found.gfid == session.nodes[node].gfid
