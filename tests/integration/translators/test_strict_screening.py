@@ -60,7 +60,7 @@ async def test_scrub_of_healthy_objects_locks_and_stores_nothing(names, path):
 
 
 @pytest.mark.virtual_time
-@pytest.mark.parametrize(("data", "requests"), [(SMALL, 4), (LARGE, 7)], ids=["small", "large"])
+@pytest.mark.parametrize(("data", "requests"), [(SMALL, 4), (LARGE, 10)], ids=["small", "large"])
 async def test_scrub_of_healthy_files_needs_few_requests(data, requests):
     async with site("recommended") as cluster:
         vol = await cluster.client(polls=False, self_heal_daemon=False)

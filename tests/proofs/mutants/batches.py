@@ -1,4 +1,4 @@
-"""Planted bugs in heals of small files in batches (rules 57 and 58), in scrubs without a lock, and in turns (77, 78).
+"""Planted bugs in heals of small files in batches (rules 57 and 58), in scrubs without a lock, and in turns (74, 75).
 
 The models of batches and of screening refute these wrong versions and some more. Here they are planted in the code.
 """

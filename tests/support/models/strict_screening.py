@@ -1,4 +1,4 @@
-"""A model of the scrub that takes no lock (rule 77), and of the turn between one client's heals (rule 78).
+"""A model of the scrub that takes no lock (rule 74), and of the turn between one client's heals (rule 75).
 
 Both are small enough to search in full, with each wrong version: `python -m tests.support.models.strict_screening`.
 """
@@ -51,7 +51,8 @@ class State(NamedTuple):
     """What the client with the lock has yet to send: a request, its replica and its value."""
     phase: int = 0
     replies: tuple[object, ...] = ()
-    ctimes: tuple[int, ...] = ()
+    versions: tuple[tuple[Copy, int], ...] = ()
+    """The state and the ctime of each copy at its first lookup."""
 
 
 LOOK_UP, READ, CONFIRM, HEALTHY = range(4)
@@ -122,28 +123,31 @@ class ScreeningModel(Unreduced):
     def screen(self, state, at):
         """Take one reply. A screening that gives up has no successor, since it stores and reports nothing."""
         disk = state.disks[at]
-        looked_up = disk.copy, disk.ctime, disk.value if state.is_inline else None
-        replies = put(state.replies, at, (looked_up, disk.value, disk.ctime)[state.phase])
+        version = disk.copy, disk.ctime
+        looked_up = version, disk.value if state.is_inline else None
+        replies = put(state.replies, at, (looked_up, disk.value, version)[state.phase])
         label = f"the scrub {('looks up', 'reads', 'confirms')[state.phase]} {REPLICAS[at]}"
         asked = replies[:-1] if self.without == "screen-all" else replies
         ended = state._replace(replies=(None,) * self.replicas)
         if None in asked:
             yield label, state._replace(replies=replies)
         elif state.phase == LOOK_UP:
-            copies, ctimes, values = zip(*asked, strict=True)
-            if len(rules.current(dict(enumerate(copies)))) == len(asked) or self.without == "screen-current":
-                is_read = state.is_inline and self.agree(values)
-                yield label, ended._replace(phase=self.after_reading(state) if is_read else READ, ctimes=ctimes)
+            versions, values = zip(*asked, strict=True)
+            current = rules.current({each: copy for each, (copy, _) in enumerate(versions)})
+            if len(current) == len(asked) or self.without == "screen-current":
+                yield label, ended._replace(phase=self.after_lookups(state, values), versions=versions)
         elif state.phase == READ and self.agree(asked):
-            yield label, ended._replace(phase=self.after_reading(state))
-        elif state.phase == CONFIRM and asked == state.ctimes:
+            yield label, ended._replace(phase=HEALTHY if self.without == "screen-twice" else CONFIRM)
+        elif state.phase == CONFIRM and asked == state.versions:
             yield label, ended._replace(phase=HEALTHY)
 
     def agree(self, values):
         return len(set(values)) == 1 or self.without == "screen-contents"
 
-    def after_reading(self, state):
-        return CONFIRM if state.has_counter and self.without != "screen-twice" else HEALTHY
+    def after_lookups(self, state, values):
+        if not state.is_inline or not self.agree(values):
+            return READ
+        return CONFIRM if state.has_counter and self.without != "screen-counters" else HEALTHY
 
     def violation(self, state):
         """A copy that an unfinished change or heal has left is not current, so a recovery compares it."""
@@ -199,7 +203,9 @@ class TurnModel(Unreduced):
 
 
 CLAUSES = {
-    **dict.fromkeys(("screen-all", "screen-current", "screen-contents", "screen-twice"), ScreeningModel),
+    **dict.fromkeys(
+        ("screen-all", "screen-current", "screen-contents", "screen-twice", "screen-counters"), ScreeningModel
+    ),
     **dict.fromkeys(("turn-yields", "turn-waits", "turn-retries"), TurnModel),
 }
 

@@ -1,4 +1,4 @@
-"""Finding the small objects that a scrub has nothing to do for, without a lock (rule 77).
+"""Finding the small objects that a scrub has nothing to do for, without a lock (rule 74).
 
 A screening stores nothing, and only ever concludes that an object is healthy. After any difference, doubt or error, the
 ordinary scrub compares the object again under its lock.
@@ -27,14 +27,14 @@ class Screening(Rounds):
     """One comparison of some objects on all replicas. `_files` has those that may still be healthy, of any type."""
 
     def __init__(self, afr: ReplicaSet, gfids: Iterable[Gfid], size_max: float) -> None:
-        assert afr.replicas.all_online, "rule 77: every replica is compared"
+        assert afr.replicas.all_online, "rule 74: every replica is compared"
         super().__init__(afr, gfids)
         self._size_max = int(min(size_max, FILE_BYTES_MAX))
         self.bytes = 0
         """The work, as a `Throttle` counts it."""
 
     async def run(self) -> set[Gfid]:
-        """Rule 77: return the objects whose copies are all current and equal. Raise an error if a replica is lost."""
+        """Rule 74: return the objects whose copies are all current and equal. Raise an error if a replica is lost."""
         await self._look_up(min(INLINE_BYTES_MAX, self._size_max))
         self._keep([gfid for gfid, file in self._files.items() if self._looks_healthy(file)])
         self.bytes = sum(max(file.size, OBJECT_BYTES) for file in self._files.values())
@@ -73,14 +73,16 @@ class Screening(Rounds):
         return "rchecksum", (self._call, Fd(file.gfid), 0, file.size)
 
     def _may_hide_difference(self, file: File) -> bool:
-        """Rule 77: return whether a change between two replies could make copies look equal that still differ.
+        """Rule 74: return whether a change between two replies could make copies look equal that still differ.
 
-        A write, a truncation or a new attribute leaves all copies equal in what it changes. A rename does not, and
-        neither does an addition to the counters that a translator above may have.
+        Contents that came with the lookups are of one term, in which a write or a new attribute leaves all copies equal
+        in what it changes. An addition to the counters of a translator above does not. Contents that were read later
+        may also follow a rename, or heals that have moved the damage to another replica.
         """
         owned = self._afr.replicas.keys.owned
         keys = {key for seen in file.seen.values() for key in seen.xdata}
-        return _is_dir(file) or any(key.startswith(TRANSLATOR_XATTRS) and not owned(key) for key in keys)
+        has_counters = any(key.startswith(TRANSLATOR_XATTRS) and not owned(key) for key in keys)
+        return has_counters or not _has_equal_inline_contents(file)
 
     async def _unchanged(self, gfids: Collection[Gfid]) -> set[Gfid]:
         """Look these objects up again, and return those of which no copy has changed since the first lookup."""

@@ -127,7 +127,7 @@ class HealTurns:
 
     @asynccontextmanager
     async def on_request(self) -> AsyncIterator[None]:
-        """Rule 78: take the turn from the background healers. The block also runs if one is slow to stop."""
+        """Rule 75: take the turn from the background healers. The block also runs if one is slow to stop."""
         turn, request = _Lease(self, TURN_DOMAIN), _Lease(self, REQUEST_DOMAIN, LockType.READ)
 
         async def renew() -> bool:
