@@ -54,7 +54,6 @@ HEADLINES = {
         "create a small file": ("cluster paths", CREATE),
     },
     "Blame rules, against rsync -a": {
-        "copy small files into two replicas": ("trees", "copy_in of 750 files"),
         "heal a local replica": ("trees", "heal of 2000 files"),
         "heal a server": ("served heal", "against rsync -a"),
     },

@@ -33,6 +33,8 @@ from benchmarks.sweep.subjects import Mirror, Plain, Session
 from benchmarks.sweep.workloads import TIMES, WORKLOADS, XATTR, Run, Workload
 
 PROFILE_LINES = 40
+SOURCE_TIMES = (1_700_000_000, 1_700_000_000)
+"""The same in every sample, because a mirror may have been filled from an earlier one's source."""
 
 
 class Request(NamedTuple):
@@ -98,6 +100,7 @@ def _write_source(directory: Path, given: Inputs) -> Inputs:
         (directory / path[1:]).mkdir()
     for path, data in given.files.items():
         (directory / path[1:]).write_bytes(data)
+        os.utime(directory / path[1:], SOURCE_TIMES)
     return attrs.evolve(given, source=directory / "tree")
 
 

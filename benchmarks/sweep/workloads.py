@@ -184,7 +184,7 @@ BLOCKING = [
     Workload("link", _each(lambda volume, entry: volume.link(entry.path, f"{entry.path}.new"))),
     Workload("symlink", _each(lambda volume, entry: volume.symlink(entry.target, f"{entry.path}.new"))),
     Workload("copy_in", _copy_in),
-    Workload("copy_in, existing", store),
+    Workload("copy_in, unchanged", store),
     Workload("copy_out", _copy_out),
     Workload("rmtree", _rmtree),
     Workload("listdir, per entry", lambda volume, given: sorted(volume.listdir(TREE)), reads=True, **FLAT),
