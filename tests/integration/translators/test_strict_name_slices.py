@@ -358,6 +358,17 @@ async def test_heal_of_a_directory_ends_beside_any_writer(monkeypatch, tasks, pa
         assert not any(brick.store.watches.names.directories for brick in cluster.bricks.values())
 
 
+async def test_scrub_of_a_directory_ends_beside_a_writer_that_takes_turns():
+    async with servers("abc", delay=(0.002, 0.002)) as cluster:
+        writer, healer = await cluster.clients(["writer", "healer"], self_heal_daemon=False)
+        await fill(writer)
+        async with writing(writer, 2, 0) as durations:
+            with anyio.fail_after(3):
+                healed = await healer.graph.top.healer.recovery.heal(cluster.bricks["a"].image()["/d"].gfid, True)
+        assert (healed.sinks, healed.stale) == (set(), set())
+        assert len(durations) > 16
+
+
 # --- on disks ---------------------------------------------------------------------------------------------------------
 
 
