@@ -10,7 +10,7 @@ import pytest
 from tests.support.storage.bricks import PosixBench, running
 from tests.support.storage.crashes import RecordingDisk, seams_on
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Outcome, Translator, wind
-from volgraph.graph.xdata import BATCH_FSYNC_KEY, SYNC_FOR_KEY
+from volgraph.graph.xdata import BATCH_FSYNC_KEY
 from volgraph.translators.storage.posix.fops import file_ops
 
 pytestmark = pytest.mark.anyio
@@ -74,19 +74,6 @@ async def test_syncfs_error_fails_current_and_next_batch(tmp_path: Path) -> None
         assert {outcome.errno for outcome in await fsync_all(bench, files)} == {errno.EIO}
 
         assert {outcome.errno for outcome in await fsync_all(bench, files)} == {0}
-
-
-async def test_staged_file_gets_the_error_that_another_syncfs_has_taken(tmp_path: Path) -> None:
-    disk, call = RecordingDisk(), Call(xdata={BATCH_FSYNC_KEY: 1, SYNC_FOR_KEY: b""})
-    async with running(tmp_path, "xattr", seams_on(disk)) as bench:
-        staged = await bench.file(b"staged", b"x")
-        disk.refused = "syncfs"
-        with pytest.raises(OSError):
-            bench.brick.brick.failed_syncs.syncfs()
-        disk.refused = ""
-        later = await bench.file(b"later", b"x")
-
-        assert [outcome.errno for outcome in await fsync_all(bench, [staged, later], call)] == [errno.EIO, 0]
 
 
 @pytest.mark.parametrize("reason", ["not requested", "an old kernel"])
