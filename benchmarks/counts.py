@@ -330,7 +330,7 @@ WORKLOADS: dict[str, tuple[Workload, Counts]] = {
         partial(conditional_puts, calls=4, pause=SETTLE_SECONDS),
         Counts(9, 67, 6),
     ),
-    "move between directories": (repeated(move), Counts(8.6, 30, 6.6)),
+    "move between directories": (repeated(move), Counts(6.6, 18, 2.6)),
     "stat, 16 callers": (repeated(stat, 16), Counts(0.1, 1, 0)),
     "read_bytes, 16 callers": (repeated(read, 16), Counts(0.1, 3.3, 0)),
     "write_bytes, new, 16 callers": (repeated(create, 16), Counts(0.25, 6.6, 0.1)),

@@ -6,7 +6,7 @@ from benchmarks import counts
 from tests.support.cases import nightly_except
 
 MAIN = ["stat", "read_bytes", "write_bytes, new", "unlink", "write and replace", "listdir of 200", "pwrite and fsync"]
-MAIN += ["put", "put, 16 callers", "durable replace"]
+MAIN += ["put", "put, 16 callers", "durable replace", "move between directories"]
 
 
 @pytest.mark.parametrize("name", nightly_except(counts.WORKLOADS, ci=MAIN))
