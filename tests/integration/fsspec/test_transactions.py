@@ -339,6 +339,19 @@ def test_next_call_completes_rollback_interrupted_by_outage(
     assert contents(flaky) == OLD
 
 
+def test_retried_transactions_do_not_get_slower_during_an_outage(flaky: VolumeFileSystem) -> None:
+    fail_during_outage(flaky)
+    fops = []
+    for _ in range(12):
+        with flaky.volume.profile() as profile, pytest.raises(OSError, match="not connected"), flaky.transaction:
+            flaky.open("/table", "wb")
+        top = profile.snapshot()[flaky.volume.graph.top.name]
+        fops.append(sum(top[fop].calls for fop in top))
+    assert 0 < max(fops[6:]) <= max(fops[:6])
+    os.unlink("outage")
+    assert contents(flaky) == OLD
+
+
 def test_suggested_commands_complete_interrupted_rollback(flaky: VolumeFileSystem) -> None:
     note = fail_during_outage(flaky)
     flaky.close()
