@@ -190,9 +190,13 @@ class Tasks:
             return future
         steps = _Steps(self._run(work, future))
         if eager:
-            task = asyncio.Task(steps, loop=self._loop, eager_start=True)  # a task factory may lack the argument
+            try:
+                task = asyncio.Task(steps, loop=self._loop, eager_start=True)  # a task factory may lack the argument
+            except BaseException:  # KeyboardInterrupt or SystemExit, which a signal handler has raised within the work
+                self._ended(work, future)
+                raise
             if task.done():
-                self._ended(task.cancel, work, future)
+                self._ended(work, future)
                 return future
         else:
             task = self._loop.create_task(steps)  # costs a third of a task in anyio's group
@@ -201,8 +205,8 @@ class Tasks:
         return future
 
     def _task_ended[R](self, work: Coroutine[Any, Any, R], future: ReplyFuture[R], task: asyncio.Task[None]) -> None:
-        del self._steps[task]
-        self._ended(task.cancel, work, future)
+        del self._cancel_work[task.cancel], self._steps[task]
+        self._ended(work, future)
 
     def _step_now(self) -> bool:
         """Take one step of all work that is ready, without the asyncio loop. Return whether there was any.
@@ -233,7 +237,8 @@ class Tasks:
                 with scope:
                     await self._run(work, future)
             finally:
-                self._ended(scope.cancel, work, future)
+                del self._cancel_work[scope.cancel]
+                self._ended(work, future)
 
         trio.lowlevel.spawn_system_task(run, context=copy_context())  # inherit the context, as on asyncio
 
@@ -322,9 +327,8 @@ class Tasks:
         except Exception as error:
             future.reject(error)
 
-    def _ended[R](self, cancel: Callable[[], object], work: Coroutine[Any, Any, R], future: ReplyFuture[R]) -> None:
+    def _ended[R](self, work: Coroutine[Any, Any, R], future: ReplyFuture[R]) -> None:
         """Clean up after a task, however it ended. One that is cancelled before its first step never runs `_run`."""
-        self._cancel_work.pop(cancel, None)
         discard(work)
         if not future.settled:
             future.reject(fail(errno.ENOTCONN, "the graph was closed" if self._finishing else "cancelled"))

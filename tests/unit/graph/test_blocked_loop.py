@@ -131,3 +131,15 @@ async def test_eager_work_runs_in_its_own_task_until_it_suspends():
         asyncio.get_running_loop().call_soon(late.resolve, 2)
         await tasks.finish()
         assert waiting.result() == 2
+
+
+@pytest.mark.parametrize("interrupt", [KeyboardInterrupt, SystemExit])
+async def test_interrupted_eager_work_does_not_delay_the_close(interrupt):
+    async def work():
+        raise interrupt
+
+    asyncio.get_running_loop().set_exception_handler(lambda loop, context: None)  # the task reports it too
+    async with Tasks() as tasks:
+        with pytest.raises(interrupt):
+            tasks.start(work(), eager=True)
+        assert not tasks._working
