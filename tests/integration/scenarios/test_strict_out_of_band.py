@@ -1,8 +1,10 @@
 """With strict-writes, a change made directly on one brick is undone, and what it has added is set aside."""
 
+import errno
 import os
 import subprocess
 import tempfile
+from contextlib import asynccontextmanager
 from itertools import product
 from pathlib import Path
 
@@ -15,6 +17,7 @@ from tests.support.cluster.strict_healing import StrictVolume
 from tests.support.storage.bricks import MODES
 from volgraph.testing import FaultInjector
 from volgraph.translators import Afr, Posix
+from volgraph.translators.cluster.afr.strict import holds
 
 pytestmark = pytest.mark.anyio
 
@@ -51,12 +54,11 @@ class PosixVolume(StrictVolume):
         self.run(name, f"printf edited > {path}; touch -d tomorrow {path}")
 
 
-@pytest.fixture(params=MODES)
-async def s(request):
+@asynccontextmanager
+async def posix_volume(names, metadata):
     with tempfile.TemporaryDirectory(dir=scratch_directory()) as scratch:
         bricks = {
-            name: Posix(f"disk-{name}", directory=tempfile.mkdtemp(dir=scratch), metadata=request.param)
-            for name in "abc"
+            name: Posix(f"disk-{name}", directory=tempfile.mkdtemp(dir=scratch), metadata=metadata) for name in names
         }
         links = {name: FaultInjector(name, [brick]) for name, brick in bricks.items()}
         afr = Afr("mirror", [*links.values()], strict_writes=True, self_heal_daemon=False, read_subvolume="a")
@@ -66,6 +68,18 @@ async def s(request):
                 await vol.write_bytes(f"/{path}", contents)
             await afr.rest()
             yield PosixVolume(vol, afr, links, bricks)
+
+
+@pytest.fixture(params=MODES)
+async def s(request):
+    async with posix_volume("abc", request.param) as volume:
+        yield volume
+
+
+@pytest.fixture(params=MODES)
+async def pair(request):
+    async with posix_volume("ab", request.param) as volume:
+        yield volume
 
 
 @pytest.mark.parametrize("command", MISTAKES)
@@ -163,3 +177,69 @@ async def test_heal_leaves_lost_and_found_alone(s):
     s.run("a", "mkdir lost+found; printf inode > lost+found/12")
     assert (await s.vol.heal(full=True)).clean
     assert s.tree("a") == TREE | {"lost+found/12": b"inode"}
+
+
+# --- a pair has no majority (rule 43) ---------------------------------------------------------------------------------
+
+
+async def assert_conflict(pair, path):
+    for call in pair.vol.read_bytes, pair.vol.exists, pair.vol.unlink:
+        with pytest.raises(OSError, match="heal --info") as caught:
+            await call(path)
+        assert caught.value.errno == errno.EIO
+    assert [item.path for item in (await pair.vol.heal()).split_brain] == ["/d"]
+
+
+@pytest.mark.parametrize("name", "ab")
+@pytest.mark.parametrize("command", ["rm d/f", "rm -r d", "printf new > d/tmp; mv d/tmp d/f"])
+async def test_pair_restores_what_one_brick_has_lost(pair, name, command):
+    pair.run(name, command)
+    await pair.cut(name)  # clears what the client has cached
+    await pair.cut("")
+    assert await pair.vol.read_bytes("/d/f") == b"f"
+    assert (await pair.vol.heal()).clean
+    assert (pair.tree("a"), pair.tree("b"), pair.set_aside(name)) == (TREE, TREE, MISTAKES.get(command, []))
+
+
+@pytest.mark.parametrize("is_large", [False, True])
+async def test_pair_restores_removed_entries_in_a_scrub(pair, is_large, monkeypatch):
+    if is_large:
+        monkeypatch.setattr(holds, "SMALL_DIRECTORY_BYTES", -1)
+    pair.run("a", "rm -r d/f d/sub")
+    assert (await pair.vol.heal(full=True)).clean
+    assert pair.tree("a") == TREE
+
+
+@pytest.mark.parametrize("is_large", [False, True])
+async def test_pair_keeps_both_entries_if_each_brick_has_lost_one(pair, is_large, monkeypatch):
+    if is_large:
+        monkeypatch.setattr(holds, "SMALL_DIRECTORY_BYTES", -1)
+    pair.run("a", "rm d/f")
+    pair.run("b", "rm -r d/sub")
+    await pair.vol.heal(full=True)
+    await assert_conflict(pair, "/d/f")
+    for name in "ab":
+        (failed,) = (await pair.vol.heal("/d", resolve=f"source={name}")).failed
+        assert "would be removed" in failed.reason
+    assert pair.tree("a") | pair.tree("b") == TREE
+
+
+async def test_pair_refuses_a_name_that_was_renamed_on_one_brick_until_it_is_resolved(pair):
+    pair.run("a", "mv d/f d/x")
+    await pair.vol.heal(full=True)
+    await assert_conflict(pair, "/d/f")
+    assert await pair.vol.read_bytes("/d/sub/g") == b"g"
+    assert (await pair.vol.heal("/d", resolve="source=b")).clean
+    assert (await pair.vol.read_bytes("/d/f"), pair.tree("a")) == (b"f", TREE)
+
+
+@pytest.mark.skipif("xattr" not in MODES, reason="a sidecar forgets the gfid of a removed file")
+async def test_pair_does_not_revive_a_removed_file_that_is_restored_on_one_brick():
+    async with posix_volume("ab", "xattr") as pair:
+        pair.run("b", "ln d/f ../backup")
+        await pair.vol.unlink("/d/f")
+        await pair.vol.heal()
+        pair.run("b", "mv ../backup d/f")
+        await pair.vol.heal(full=True)
+        await assert_conflict(pair, "/d/f")
+        assert "d/f" not in pair.tree("a")

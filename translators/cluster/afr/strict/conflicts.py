@@ -59,6 +59,9 @@ async def keep_equal_copies(copier: Copier, hold: Hold, chosen: int | None) -> N
     The only readable version needs no choice, if all current copies or a majority of the replicas have it.
     """
     groups = await _equal_groups(copier, hold)
+    has_majority = any(rules.is_majority(len(each), hold.replicas) for each in groups)  # a permit is no vote
+    if chosen is None and not has_majority and (whole := await _whole_version(copier, groups)):
+        groups = [whole]
     unreadable = {each: block for each, block in copier.unreadable.items() if each in hold.current}
     is_undisputed = len(groups) == 1 and (not unreadable or hold.is_majority(groups[0]))
     chosen_group = next((group for group in groups if chosen in group & hold.current), None)
@@ -87,6 +90,17 @@ async def _equal_groups(copier: Copier, hold: Hold) -> list[frozenset[int]]:
             if await copier.is_readable():
                 groups.append(frozenset([copier.source, *equal]))
     return groups
+
+
+async def _whole_version(copier: Copier, groups: Sequence[frozenset[int]]) -> frozenset[int] | None:
+    """Rule 43: return the copies of a directory from which all others differ only by out-of-band removals, if any.
+
+    Having more entries proves nothing, since a file that the volume has removed may have been restored on one brick.
+    """
+    for whole in groups:
+        if all([await copier.has_only_lost_entries(min(each), min(whole)) for each in groups if each != whole]):
+            return whole
+    return None
 
 
 async def choose_source(
