@@ -101,6 +101,21 @@ async def test_small_sparse_file_keeps_its_hole(tmp_path):
     assert max(count.bytes, (tmp_path / "out").stat().st_blocks * 512) < 100_000
 
 
+@pytest.mark.parametrize("mode", [0o200, 0o044])
+async def test_owner_without_read_permission_gets_no_copy(mode, tmp_path):
+    """The bricks would serve the data without an open, but hide the xattrs."""
+    async with volgraph.open(Memory("brick")) as vol:
+        await vol.chmod("/", 0o777)
+        vol._caller.call = attrs.evolve(vol._caller.call, uid=1000, gid=1000, groups=())
+        await store(vol)
+        await vol.chmod("/d/1", mode)
+        with pytest.raises(PermissionError):
+            await vol.copy_out("/d/1", tmp_path / "out")
+        with pytest.raises(PermissionError):
+            await vol.read_bytes("/d/1")
+    assert not (tmp_path / "out").exists()
+
+
 async def test_plugin_that_changes_xattrs_is_not_bypassed(tmp_path):
     class Labelling(Translator):
         features = Translator.features
