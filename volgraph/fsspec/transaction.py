@@ -258,7 +258,9 @@ def defer_rollback(changes: Iterable[Change]) -> list[str]:
     for each in left:
         each.leave()  # recovering from the outage may need a spec edit
     for shared in {each.shared for each in again}:
-        shared.before_each_call(partial(_retry_rollback, deque(each for each in again if each.shared is shared)))
+        own = deque(each for each in again if each.shared is shared)
+        restores_nothing = all(isinstance(each, PendingWrite) for each in own)
+        shared.before_each_call(partial(_retry_rollback, own), may_wait=restores_nothing)
     return [*_rollback_lines(left), WILL_RETRY] if again else _rollback_lines(left)
 
 

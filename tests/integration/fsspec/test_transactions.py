@@ -352,6 +352,27 @@ def test_retried_transactions_do_not_get_slower_during_an_outage(flaky: VolumeFi
     assert contents(flaky) == OLD
 
 
+def test_blocked_rollback_does_not_delay_another_that_restores_files(
+    flaky: VolumeFileSystem, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An offline disk of a pool blocks only some rollbacks."""
+    discard = PendingWrite.discard
+
+    def discard_unless_offline(write: PendingWrite) -> None:
+        if write.path.startswith("/offline"):
+            raise OSError(errno.ENOTCONN, "not connected")
+        discard(write)
+
+    monkeypatch.setattr(PendingWrite, "discard", discard_unless_offline)
+    for number in range(5):
+        with pytest.raises(KeyError), flaky.transaction:
+            flaky.pipe(f"/offline-{number}", b"new")
+            raise KeyError
+    fail_during_outage(flaky)
+    os.unlink("outage")
+    assert flaky.cat_file("/table") == b"old"
+
+
 def test_suggested_commands_complete_interrupted_rollback(flaky: VolumeFileSystem) -> None:
     note = fail_during_outage(flaky)
     flaky.close()
