@@ -328,3 +328,36 @@ def test_search_kills_a_worker_between_each_two_changes():
 
     check_application(scenario, faults=["kill"], examples=41)
     assert reached == set(range(11))
+
+
+def writes(vol):
+    vol.write_bytes("/result", b"data")
+
+
+def writes_and_closes(vol):
+    with vol:
+        writes(vol)
+
+
+async def writes_and_closes_async(vol):
+    await vol.write_bytes("/result", b"data")
+    await vol.aclose()
+
+
+def check_with_final_power_loss(function):
+    async def scenario(cluster):
+        async with cluster.faults():
+            await cluster.worker(function, cluster.volumes[0])
+        assert await cluster.volumes[1].read_bytes("/result") == b"data"
+
+    return check_application(scenario, replay="seed 1; one@999999 power abc 1s")
+
+
+@pytest.mark.parametrize("function", [writes_and_closes, writes_and_closes_async])
+def test_changes_of_a_worker_that_closes_its_volume_are_durable(function):
+    assert check_with_final_power_loss(function).faults == {"power": 1}
+
+
+def test_worker_that_only_returns_syncs_nothing():
+    with pytest.raises(CheckFailed, match="one +exit -> ok"):
+        check_with_final_power_loss(writes)

@@ -41,7 +41,7 @@ NEAR_ROWS = 3
 NO_REPLY = "no reply"
 SHOWN_AS = {"next_line": "readline", "commit_file": "commit", "scan": "scandir"}
 UNRECORDED = ("aclose",)
-"""It does nothing on these volumes, and calls `close` on a file."""
+"""Stored schedules do not count that of a volume, and that of a file calls `close`."""
 READS = re.compile(r"(cat|get|is|list|p?read).*|l?stat|statvfs|access|exists|info|sizes?|ls|scandir|glob|du|xattrs")
 INERT = ("close", "flush", "fsync", "seek", "tell", "unlock")
 SHALLOW = ("access", "exists", "info", "isdir", "lstat", "makedirs", "mkdir", "stat")
@@ -243,6 +243,16 @@ class RecordedVolume(Volume):
     def __init__(self, graph: Graph, record: Record) -> None:
         super().__init__(graph, umask=0o022)
         self._record = record
+        self._track_changes()
+
+    async def _close(self, is_interrupted: bool = False) -> None:
+        """Only sync. The simulation stops the graph."""
+        if self._unsynced is not None and not is_interrupted:
+            await self._unsynced.sync()
+
+    def _begin_exit(self) -> None:
+        """Omit the sync at a process's exit. An application cannot rely on it, because its errors are only logged."""
+        self._unsynced = None
 
     def open(self, path: StrPath, mode: str = "rb", permissions: int = 0o666) -> Opening:
         opening = super().open(path, mode, permissions=permissions)
@@ -284,9 +294,9 @@ def recorded_call(
     is_known = isinstance(owner, File | Upload | Volume) or hasattr(owner, "storage_options")  # fsspec is optional
     if name in UNRECORDED or not is_known:
         return "", call
-    if isinstance(owner, Volume) and name == "close":  # its arguments are the wrapper's own
-        arguments = []
     access = _describe(owner, SHOWN_AS.get(name, name), arguments, kwargs)
+    if isinstance(owner, Volume) and name == "close":  # its arguments are the wrapper's own
+        access = _describe(owner, name, (), {})._replace(text="exit" if owner._unsynced is None else "close()")
     return access.text, partial(volume._record, access, call)
 
 
