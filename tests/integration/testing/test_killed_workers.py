@@ -359,5 +359,5 @@ def test_changes_of_a_worker_that_closes_its_volume_are_durable(function):
 
 
 def test_worker_that_only_returns_syncs_nothing():
-    with pytest.raises(CheckFailed, match="one +exit -> ok"):
+    with pytest.raises(CheckFailed, match=r"one +exit -> ok"):
         check_with_final_power_loss(writes)
