@@ -31,7 +31,7 @@ from volgraph.graph.runtime import syscalls
 from volgraph.translators import Afr, Posix
 from volgraph.translators.cluster.afr.mirror import scan
 from volgraph.translators.cluster.afr.mirror.replicas import Replicas
-from volgraph.translators.cluster.afr.strict import batches, heal_run, sweep
+from volgraph.translators.cluster.afr.strict import batches, heal_run, holds, sweep
 from volgraph.translators.cluster.afr.strict.heal_run import HealRun
 from volgraph.translators.protocol.wire import codecs, fields, rpc
 
@@ -52,6 +52,7 @@ def small_caches():
         mock.patch.multiple(os, fsync=lambda fd: None, fdatasync=lambda fd: None),
         mock.patch.multiple(syscalls, syncfs=lambda fd: None),
         mock.patch.object(codecs, "REMEMBERED_MAX", 8),
+        mock.patch.object(holds, "_decode_cached", holds._decode),
     ):
         yield
 
