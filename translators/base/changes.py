@@ -40,7 +40,7 @@ from volgraph.translators.common.missed_changes import check_expected, expected_
 from volgraph.translators.common.parking import PARKING_GFID
 from volgraph.translators.storage.strict_mode import BrickKind, kind_of
 from volgraph.vfs.file import KEEP_SIZE
-from volgraph.vfs.staging import is_staged
+from volgraph.vfs.staging import is_staged, staged_name
 
 from .paths import PathTracker
 
@@ -106,6 +106,17 @@ class Change:
         check_expected(expected, self.old.gfid)
         return self.call.with_xdata({PRE_IMAGE_KEY: expecting(NULL_GFID, self.old.gfid), CHECK_ONLY_KEY: 1})
 
+    def call_for_unlink(self) -> Call:
+        """Return the call with which this unlink removes only `old`, and raises ESTALE for a file that has replaced it.
+
+        The child must have the feature `conditional_rename`.
+        """
+        call = self.call
+        is_checked = call.internal or call.asked(PRE_IMAGE_KEY) is not None  # by a mirror or a pool above
+        if is_checked or self.old is None:
+            return call
+        return call.with_xdata({**(call.xdata or {}), PRE_IMAGE_KEY: expecting(self.old.gfid), CHECK_ONLY_KEY: 1})
+
 
 type Effect = Callable[[int], tuple[int | None, bool]]
 """Maps the old size of an object to `Change.size` and `Change.overwrites`."""
@@ -154,6 +165,10 @@ class ChangeHook(PathTracker):
     def watches(self, fop: str, target: Loc | Fd) -> bool:
         """Return False to send this fop directly to the child, without the `stat` and without `around`."""
         return True
+
+    def temporary_beside(self, place: Loc) -> Loc:
+        """Return an unused entry in the same directory. A volume hides it, and lets it expire, like that of a `put`."""
+        return Loc(parent=place.parent, name=staged_name(place.name, self.seams.random))
 
     async def is_lost(self, gfid: Gfid) -> bool:
         """Return whether a pool below has the entry of a file, and is certain that no disk has its data."""

@@ -7,6 +7,7 @@ from tests.proofs.mutants.fencing import by_assertion
 from tests.proofs.mutants.strict import returning, wrapping
 from tests.support.trash_scenes import power_loss_keeps_old_versions, removal_beside_rival_loses_no_version
 from volgraph.translators import Trash
+from volgraph.translators.base import Change
 
 
 async def sync_last_directory(real, trash, batch, path, item):
@@ -40,7 +41,7 @@ TRASH = (
     Mutant(
         "T5",
         "an unlink removes whichever file has the name by then",
-        wrapping(Trash, "_only_for", lambda real, trash, old, change, unlink: unlink),
+        wrapping(Change, "call_for_unlink", lambda real, change: change.call),
         by_assertion("acked-writes-kept", partial(removal_beside_rival_loses_no_version, "replace", leads=[-10, -8])),
     ),
 )

@@ -39,22 +39,19 @@ from volgraph.graph import (
     Xattrs,
     children_first,
     fail,
+    features_of,
     host,
     is_outcome_unknown,
     option,
 )
 from volgraph.graph.admin import members_of
 from volgraph.graph.errors import ABSENT
-from volgraph.graph.features import features_of
 from volgraph.graph.helpers import copy_attributes
 from volgraph.graph.logs import best_effort, get_logger, ignoring
 from volgraph.graph.options import Converted, boolean, duration, retention, share, size, text, unless, words
-from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.sparse import SparseReader, write_sparse
-from volgraph.graph.xdata import ANNOUNCED_SIZE_KEY, CHECK_ONLY_KEY, CONTENTS_KEY, PRE_IMAGE_KEY, SYNC_FOR_KEY
+from volgraph.graph.xdata import ANNOUNCED_SIZE_KEY, CONTENTS_KEY, SYNC_FOR_KEY
 from volgraph.translators.base import Change, ChangeHook, Files
-from volgraph.translators.common.missed_changes import expecting
-from volgraph.vfs.staging import staged_name
 
 from .clock import reading_interval, record_reading
 from .expiry import EXPIRY_SECONDS, RESERVE_BYTES, Expiry, VersionIndex, spare_bytes
@@ -495,8 +492,10 @@ class Trash(ChangeHook, Placed):
         if old is None:
             return await self._without_keeping(change, apply, "it cannot be read")
         path = change.path or f"{UNKNOWN_PATHS}/{old.gfid.text}"
-        if change.fop == "unlink":
-            apply = self._only_for(old, change, apply)
+        if change.fop == "unlink" and self._is_shared() and features_of(self.child).conditional_rename:
+            # Another client may replace the file meanwhile, and that one would not be kept.
+            unlink = partial(self.child.unlink, change.call_for_unlink(), cast("Loc", change.target))
+            apply = cast("Callable[[], Awaitable[R]]", unlink)
         if not self._is_wanted(change, old, path):
             reply = await apply()
         elif old.is_dir:
@@ -515,15 +514,6 @@ class Trash(ChangeHook, Placed):
         if isinstance(change.target, Fd) and (change.overwrites or not old.size):
             change.target.slots.setdefault(self, _Writer())
         return reply
-
-    def _only_for[R](self, old: Iatt, change: Change, unlink: Callable[[], Awaitable[R]]) -> Callable[[], Awaitable[R]]:
-        """Make an unlink fail with ESTALE if another client has replaced the file. The new one would not be kept."""
-        call = change.call
-        is_checked = call.internal or call.asked(PRE_IMAGE_KEY) is not None  # by a mirror or a pool above
-        if is_checked or not self._is_shared() or not features_of(self.child).conditional_rename:
-            return unlink
-        checking = call.with_xdata({**(call.xdata or {}), PRE_IMAGE_KEY: expecting(old.gfid), CHECK_ONLY_KEY: 1})
-        return cast("Callable[[], Awaitable[R]]", partial(self.child.unlink, checking, cast("Loc", change.target)))
 
     def _is_shared(self) -> bool:
         """Return whether other clients can change the volume without passing through this node."""
@@ -695,7 +685,7 @@ class Trash(ChangeHook, Placed):
         space = await self.child.statfs(ROOT, ROOT_LOC)
         if space.blocks and min(old.size, old.blocks * 512) > space.room:
             raise fail(errno.ENOSPC, self.name)
-        temporary, fd = Loc(parent=place.parent, name=staged_name(place.name, self.seams.random)), Fd(flags=os.O_WRONLY)
+        temporary, fd = self.temporary_beside(place), Fd(flags=os.O_WRONLY)
         async with self._reading(old.gfid) as source:
             made = await self.child.create(self._making(), temporary, fd.flags | os.O_CREAT | os.O_EXCL, 0o600, 0, fd)
             fd.gfid = temporary.gfid = made.iatt.gfid
@@ -722,7 +712,8 @@ class Trash(ChangeHook, Placed):
                 await self._sync_directory(directory, item)
                 synced.add(directory)
 
-        await run_concurrently(sync, [*parents, trail[-1]])
+        for running in [self.tasks.start(sync(directory), eager=True) for directory in (*parents, trail[-1])]:
+            await running
         if parents and synced.issuperset(parents) and not was_degraded and not self._is_degraded():
             for directory in trail:
                 _remember(self._durable, directory, None)
