@@ -47,10 +47,10 @@ async def begin_outage(vol, syncs):
     syncs.clear()
 
 
-async def test_move_syncs_each_directory_three_times(vol, syncs):
+async def test_first_move_syncs_both_intents_and_then_the_new_directory(vol, syncs):
     syncs.clear()
     await vol.rename("/e/f", "/d/f")
-    assert sorted(path for path in syncs if path != ".glusterfs") == [*"dddeee"]
+    assert sorted(path for path in syncs if path != ".glusterfs") == [*"dde"]
 
 
 async def test_new_files_and_directories_need_no_sync_in_an_outage(vol, syncs):
