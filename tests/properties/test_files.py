@@ -102,6 +102,8 @@ def test_calls_have_the_outcomes_of_the_builtin_file(tmp_path, monkeypatch, api,
         for seed, mode in itertools.product(seeds, MODES):
             rng, groups = random.Random(f"{seed} {mode} {api} {width}"), []
             fs.pipe("/f", CONTENTS)
+            if api == "fsspec" and mode[0] == "w" and not buffering:
+                fs.rm("/f")  # a replacement always has a buffer of `io`, whose `tell` is not atomic among threads
             with opened(fs, api, mode, buffering) as run:
                 for _ in range(20 // width):
                     calls = [random_call(rng, mode) for _ in range(width)]
