@@ -47,7 +47,7 @@ def small_caches():
         mock.patch.object(Inodes.__init__, "__defaults__", (64,)),
         mock.patch.object(scan, "LISTING_BYTES", 4096),
         mock.patch.multiple(sweep, LISTED_MAX=16, entries_of=partial(entries_of, page_bytes=4096)),
-        mock.patch.object(heal_run, "DIRECTORY_BYTES_MAX", 0),
+        mock.patch.multiple(heal_run, DIRECTORY_BYTES_MAX=0, GROUP_MAX=4),
         mock.patch.multiple(batches, FILES_MAX=32, BATCH_SECONDS=100),
         mock.patch.multiple(os, fsync=lambda fd: None, fdatasync=lambda fd: None),
         mock.patch.multiple(syscalls, syncfs=lambda fd: None),
