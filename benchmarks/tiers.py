@@ -96,7 +96,7 @@ async def _operations(shape: str, replicas: int) -> Figures:
                 round_trips[f"round trips, {name}"] = await _mean_seconds(volume, operation) / (2 * ONE_WAY_SECONDS)
                 fops_per_leaf[f"fops per leaf, {name}"] = fops.total() / replicas / REPEATS
             before = network.bytes_sent["client"]
-            await seconds(_write_mib(volume, "/d/large", 1))
+            await _write_mib(volume, "/d/large", 1)  # no pause follows, which might include a new generation number
             sent = (network.bytes_sent["client"] - before) / MIB
     return {**fops_per_leaf, **round_trips, "MiB sent by the client for 1 MiB": sent}
 
