@@ -8,7 +8,6 @@ from xml.etree import ElementTree
 import attrs
 import pytest
 
-from tests.support.kit.shrinking import no_shrinking as no_shrinking
 from tests.support.rules import blame_mirror
 from tests.support.simulation.quorum import Quorum
 from volgraph import Translator
@@ -233,7 +232,6 @@ def test_store_gets_removals_only_if_it_has_the_method():
 
 
 @pytest.mark.nightly
-@pytest.mark.usefixtures("no_shrinking")
 def test_default_search_finds_a_store_that_resurrects_a_key():
     with pytest.raises(CheckFailed) as caught:
         check_consistency(store=RemovesFromReachableDisks, copies=3)

@@ -62,12 +62,14 @@ def test_scene_report_shows_split_brain_timeline(backend):
 
 
 @pytest.mark.nightly
-def test_consistency_check_finds_and_shrinks_split_brain():
+def test_failing_scene_of_a_pair_without_quorum_has_no_needless_event():
     with pytest.raises(CheckFailed) as caught:
         check_consistency(no_quorum, examples=1000)
 
-    assert len(caught.value.replay.split(";")) <= 5
-    assert "cannot be read although all disks are back" in caught.value.report
+    story = caught.value.timeline
+    for needless in story.scene:
+        rest = [line for line in story.scene if line is not needless]
+        assert not perform(rest, no_quorum, Files, 2, 0).fails_like(story), needless
 
 
 def test_three_replicas_avoid_split_brain_reproducibly():
