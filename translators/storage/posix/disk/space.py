@@ -160,9 +160,11 @@ class Ballast:
                 self.disk.ftruncate(file, size)
                 self.disk.fsync(file)  # some file systems free the blocks only on a sync
         finally:
-            self.held = self.disk.fstat(file).st_size  # a failed call may have allocated part of the space
-            self._capacity = max(self._capacity, self.held)
-            self.disk.close(file)
+            try:
+                self.held = self.disk.fstat(file).st_size  # a failed call may have allocated part of the space
+                self._capacity = max(self._capacity, self.held)
+            finally:
+                self.disk.close(file)
 
 
 # --- the free space reserve -------------------------------------------------------------------------------------------
