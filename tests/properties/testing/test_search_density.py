@@ -57,9 +57,24 @@ def test_default_check_finds_chain_bug(check, bug):
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("check", [consistency, stack])
-@pytest.mark.parametrize("factory", [plain, blame, chain_with()], ids=["plain", "blame", "chain"])
+@pytest.mark.parametrize("factory", [plain, chain_with()], ids=["plain", "chain"])
 def test_default_check_passes_correct_stack(check, factory):
     assert check(factory) > 200
+
+
+@pytest.mark.nightly
+def test_blame_rules_pass_the_stack_check():
+    assert stack(blame) > 200
+
+
+@pytest.mark.nightly
+def test_search_finds_the_conflict_of_an_interrupted_rename_under_the_blame_rules():
+    """The manual lists this limit. It fails a read, but gives no wrong result."""
+    with pytest.raises(CheckFailed) as caught:
+        consistency(blame)
+
+    assert caught.value.timeline.kind == "unreadable"
+    assert consistency(plain, replay=caught.value.replay)
 
 
 @pytest.mark.parametrize(("strict_reads", "arguments"), [(False, {"examples": 4}), nightly(True, {})])
