@@ -50,10 +50,7 @@ REPLICATORS = {
     "strict": Replicator(recommended, dict.fromkeys(PATCHES, recommended)),
 }
 USUAL = ("quorum", "chain", "merkle", "paged", "logged")
-MISSED = {
-    *("repair-keeps-epoch", "dedup-skips-sync", "repeated-chunks-collapse"),
-    *("replay-by-comparison", "unbuffered-resync", "one-sided-bitmap"),
-}
+MISSED = {"dedup-skips-sync", "unbuffered-resync", "one-sided-bitmap"}
 """The bugs that seed 0 does not find. tests/properties/testing/test_missed_bugs.py has a scene for each."""
 UNSHOWN = {"LongestLogWins"}
 """The planted changes that no known scene shows."""

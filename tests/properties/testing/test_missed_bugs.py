@@ -12,17 +12,8 @@ def on(disks, event):
 
 SEVENTEEN_PUTS = "; ".join(f"{1 + number} one put y" for number in range(17))
 SCENES = {
-    "repeated-chunks-collapse": "0 one put x 200K zeros",
     "dedup-skips-sync": f"""
         0 one put x; {on("abc", "5 {} sick before fsyncdir")}; 6 one put x; 8 one retries; {on("abc", "10 {} power")}
-    """,
-    "repair-keeps-epoch": f"""
-        0 one append x; {on("ab", "1 {} sick before create 4")}; 2 one append x
-        3 c sick; 3 b sick before create 4; 4 one append x
-        5 c well; 5 a sick; 6 one get x; 7 a well
-    """,
-    "replay-by-comparison": """
-        0 one put x; 1 a fails writeback before fsync 2; 2 one put x; 3 a well; 4 one get x; 5 a evicts
     """,
     "one-sided-bitmap": f"""
         0 one put x; {SEVENTEEN_PUTS}; {on("bc", "20 {} sick before setxattr 2")}; 21 one put x
