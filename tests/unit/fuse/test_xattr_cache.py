@@ -14,7 +14,8 @@ from volgraph.fuse import abi
 from volgraph.fuse.abi import Request
 from volgraph.fuse.mount import Invalidator
 from volgraph.fuse.xattr_cache import LABEL, LS_KEYS
-from volgraph.graph import ObjectsChanged, Translator, fail
+from volgraph.graph import Call, ObjectsChanged, Translator, fail
+from volgraph.translators.base import Files
 from volgraph.translators.storage.permissions import (
     ACCESS,
     DEFAULT,
@@ -42,7 +43,7 @@ def anyio_backend():
 
 
 class Mount(FakeKernel):
-    """`other` is a client whose changes are not reported."""
+    """`other` and `as_root` are clients whose changes are not reported. Only root may set a security label."""
 
     time = 100.0
     _meanwhile = None
@@ -119,6 +120,7 @@ async def mounted(top=None):
         await other.write_bytes("/f", b"")
         mount = Mount(kernel.device, kernel.socket)
         mount.other, mount.session = other, kernel.device.session
+        mount.as_root = Files(other.graph.top, Call())
         mount.session.now = lambda: mount.time
         mount.count_fops(mount.session.top)
         yield mount
@@ -153,7 +155,7 @@ async def test_listed_xattrs_expire_counting_from_the_listing():
 @pytest.mark.parametrize("name", LS_KEYS)
 async def test_only_an_existing_xattr_needs_a_getxattr(name, is_listed):
     async with mounted() as mount:
-        await mount.other.setxattr("/d", name, VALUES[name])
+        await mount.as_root.setxattr("/d", name, VALUES[name])
         if is_listed:
             await mount.list_root()
         assert await mount.xattrs(await mount.look_up()) == {name: VALUES[name]}
@@ -215,6 +217,6 @@ class OmitsXattrs(Translator):
 async def test_directory_keeps_its_xattrs_above_a_translator_that_omits_them():
     async with mounted(OmitsXattrs("omits", [RECOMMENDED.in_memory()])) as mount:
         for name, value in VALUES.items():
-            await mount.other.setxattr("/d", name, value)
+            await mount.as_root.setxattr("/d", name, value)
         await mount.list_root()
         assert (await mount.xattrs(await mount.look_up()), mount.fops()) == (VALUES, {"getxattr": 3})

@@ -89,6 +89,7 @@ async def test_owner_of_a_directory_expires_the_file_of_another_user(scratch):
     user = volgraph.Volume(scratch.graph)
     user._caller.call = attrs.evolve(user._caller.call, uid=1000, gid=1000)
     await user.mkdir("/d")
+    await user.chmod("/d", 0o777)
     await leave(scratch, f"/d/{OLD}", 2 * DAY)
     await user.rmdir("/d")
     assert await raw_listdir(scratch) == []

@@ -179,7 +179,7 @@ async def test_trash_directory_is_hidden_and_removals_inside_are_final():
         await top.opendir(Call(), Loc(ROOT_GFID), fd)
 
         assert [entry.name for entry in (await top.readdir(Call(), fd, 1, 0)).entries] == [b"later"]
-        await vol.rmtree("/.bin")
+        await Files(top, Call()).rmtree("/.bin")  # as root, who owns the record of the clock
         assert await Files(top.child).listdir("/") == ["later"]
         await vol.unlink("/later")
         assert await trashed_files(vol) == [("/later", b"")]

@@ -13,6 +13,7 @@ import pytest
 import volgraph
 from tests.proofs.power_loss.failing_disk import FailingDisk, InterceptingDisk
 from tests.support.cluster.unify_bench import pool
+from tests.support.storage.bricks import MODES
 from tests.support.storage.disk_faults import seams_with
 from volgraph.admin import admin_of
 from volgraph.graph import Call, Loc
@@ -141,7 +142,9 @@ async def test_create_is_atomic_when_any_system_call_fails(tmp_path: Path, code:
                 await vol.unlink(f"/{name}")
             if not failed:
                 break
-    assert number > 7
+    # Only modifying calls get ENOSPC, and a sidecar replaces three of those with writes to its database.
+    has_fewer_calls = code == errno.ENOSPC and "xattr" not in MODES
+    assert number > (5 if has_fewer_calls else 7)
 
 
 async def test_journal_record_is_erased_when_create_returns(tmp_path: Path) -> None:

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.storage.bricks import AS_ROOT
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Graph, Loc, Translator, XattropKind
 from volgraph.graph.types import Gfid
 from volgraph.graph.xdata import MISSED_KEY, PATH_KEY
@@ -133,6 +134,8 @@ async def test_changed_entry_is_journaled_for_each_blamed_replica(brick: Transla
 
 
 async def test_xattrop_on_other_keys_gains_no_privileges(brick: Translator) -> None:
+    if isinstance(brick, Posix) and not AS_ROOT:
+        pytest.skip("NOT RUN: a posix brick's checks of its callers' permissions (needs root)")
     call = Call(uid=1000, xdata={"glusterfs.xattrop-entry-create": "n"})
     values = {BLAME: struct.pack(">3i", 0, 0, 1), "trusted.own": bytes(3) + b"\1"}
     with pytest.raises(PermissionError):

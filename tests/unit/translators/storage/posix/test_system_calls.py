@@ -236,7 +236,7 @@ async def test_orphaned_handle_does_not_block_gfid_reuse(tmp_path: Path, mode: s
         gfid, loc = bench.gfid(), Loc(parent=ROOT_GFID, name=b"f")
         call = Call(xdata={"gfid-req": gfid})
         bench.handle(gfid).write_bytes(b"left by a crash")
-        made = await bench.brick.mknod(call, loc, S_IFREG, 0, 0)
+        made = await bench.brick.mknod(call, loc, S_IFREG | 0o644, 0, 0)
         assert (made.iatt.gfid, await bench.read(gfid)) == (gfid, b"")
         with fails(errno.EEXIST):  # a handle whose file has a name does block it
             bench.brick.mknod(call, Loc(parent=ROOT_GFID, name=b"g"), S_IFREG, 0, 0)
