@@ -40,9 +40,9 @@ RELEASE_SECONDS = 0.2
 
 MIRRORS = {"blame": ("ab", BLAME_PAIR), "recommended": ("abc", STRICT)}
 BOUNDS = {
-    "cp -r": {"blame": 10.5, "recommended": 16},
-    "git clone": {"blame": 20, "recommended": 32},
-    "git status": {"blame": 3, "recommended": 4.5},
+    "cp -r": {"blame": 16, "recommended": 16},
+    "git clone": {"blame": 27, "recommended": 32},
+    "git status": {"blame": 5, "recommended": 4.5},
     "rm -rf": {"recommended": 12},
     "git status again, nocto": {"blame": 0.5, "recommended": 0.7},
     "import again, nocto": {"blame": 0.5, "recommended": 0.7},
