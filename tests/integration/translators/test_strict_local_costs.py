@@ -114,3 +114,14 @@ async def test_change_makes_few_python_calls(tmp_path, operation, calls_max):
         syncs = len(synced) / 3 / CALLS
     assert 0 <= syncs - (operation is write_and_sync) < 0.2, "the files share the syncs of their marks"
     assert counts["call"] / CALLS <= calls_max
+
+
+async def test_makedirs_costs_the_same_for_each_level(tmp_path):
+    calls = {}
+    async with mirror(tmp_path) as (vol, _):
+        for depth in (6, 60):
+            with python_calls() as counts:
+                await vol.makedirs(f"/{depth}" * depth)
+            calls[depth] = counts["call"] / depth
+        assert await vol.listdir("/60" * 59) == ["60"]
+    assert calls[60] < 1.3 * calls[6]
