@@ -119,9 +119,9 @@ async def test_change_makes_few_python_calls(tmp_path, operation, calls_max):
 async def test_makedirs_costs_the_same_for_each_level(tmp_path):
     calls = {}
     async with mirror(tmp_path) as (vol, _):
-        for depth in (6, 60):
+        for depth in (4, 40):
             with python_calls() as counts:
                 await vol.makedirs(f"/{depth}" * depth)
             calls[depth] = counts["call"] / depth
-        assert await vol.listdir("/60" * 59) == ["60"]
-    assert calls[60] < 1.3 * calls[6]
+        assert await vol.listdir("/40" * 39) == ["40"]
+    assert calls[40] < 1.3 * calls[4]
