@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import Any
 from unittest.mock import patch
 
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.fuse import abi
 from volgraph.fuse.channel import Device
 from volgraph.fuse.session import Session

@@ -57,7 +57,7 @@ def _omitted(prefixes: tuple[str, ...]) -> set[str]:
     """
     if prefixes == REPLICATION:
         return {AFR, f"{AFR}.afr"}
-    has_mirror = any(f"{AFR}.{package}.protocol" in sys.modules for package in ("strict", "default"))
+    has_mirror = any(f"{AFR}.{package}.protocol" in sys.modules for package in ("strict", "blame"))
     return set() if has_mirror else {f"{AFR}.afr"}
 
 

@@ -27,7 +27,7 @@ from volgraph.graph.status import SPEC, Problem, SpecWords, one_line
 from volgraph.graph.status.text import UNNAMED
 from volgraph.graph.translator import implementation_of
 from volgraph.translators.base.block_transform import is_transform
-from volgraph.translators.storage.strict_mode import ModeUser, endpoint_of, obstacle_in
+from volgraph.translators.storage.strict.mode import ModeUser, endpoint_of, obstacle_in
 lazy from volgraph.translators.cluster.afr import Afr, Forecast, Obstacle, Reason, weakness, with_modes
 
 from .text import spec_words

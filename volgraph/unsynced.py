@@ -47,8 +47,8 @@ from volgraph.graph.plugins.class_checks import is_plugin
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.xdata import BATCH_FSYNC_KEY, CONTENTS_KEY, SYNC_FAILED_KEY, SYNC_FOR_KEY
 from volgraph.translators.common.data_loss import ATTRIBUTE_CHANGES, FILES_MAX, loss_state_of
-lazy from volgraph.translators.common.parking import Request
-lazy from volgraph.translators.storage.strict_mode import BrickKind, kind_of
+lazy from volgraph.translators.storage.strict.mode import BrickKind, kind_of
+lazy from volgraph.translators.storage.strict.parking import Request
 
 from .errors import duplicate
 from .vfs.client import down_reasons

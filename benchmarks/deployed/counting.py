@@ -21,11 +21,11 @@ def main() -> int:
         return call
 
     os.fsync, os.fdatasync = counted(os.fsync), counted(os.fdatasync)  # before volgraph's import binds them
-    from volgraph import command
+    from volgraph.cli.main import main as command
     from volgraph.graph.runtime import syscalls
 
     syscalls.syncfs = counted(syscalls.syncfs)
-    return command.main()
+    return command()
 
 
 if __name__ == "__main__":

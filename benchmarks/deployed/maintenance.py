@@ -21,8 +21,8 @@ from tests.support.paths import ROOT
 from tests.support.waiting import wait_until
 from volgraph.translators.cluster.afr.mirror.heal.service import STAYS_SECONDS
 from volgraph.translators.cluster.afr.mirror.replicas import QUICK_BYTES_MAX
-from volgraph.translators.common.parking import RECORD_KEY
-from volgraph.translators.common.terms import DIRTY_KEY
+from volgraph.translators.storage.strict.parking import RECORD_KEY
+from volgraph.translators.storage.strict.terms import DIRTY_KEY
 
 MAINTENANCE = "maintenance"
 COPIES_MAX = 7

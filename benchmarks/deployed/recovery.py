@@ -31,7 +31,7 @@ from benchmarks.measure import QUICK, Scale, Series
 from benchmarks.tables import Row, Table, duration, write_json
 from tests.support.paths import ROOT
 from tests.support.waiting import HANG_SECONDS, wait_until
-from volgraph.translators.common.terms import DIRTY_KEY
+from volgraph.translators.storage.strict.terms import DIRTY_KEY
 
 RECOVERY = "recovery"
 LAYOUTS = ("one", "many")

@@ -14,7 +14,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from volgraph import command
+from tests.support.releases.fork_server import command_line
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators.protocol.client.connection import Calls
 
@@ -50,7 +50,7 @@ class Service:
     def _run(set_up: Callable[[], None], connection: Connection, output: int) -> None:
         set_up()
         os.dup2(output, sys.stdout.fileno())
-        while (status := command.main(connection.recv())) == 0:
+        while (status := command_line().main(connection.recv())) == 0:
             connection.send(status)
         sys.exit(status)
 

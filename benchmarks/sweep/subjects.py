@@ -19,7 +19,7 @@ from upath import UPath
 
 import volgraph
 from benchmarks.sweep.processes import Processes
-from volgraph import command
+from tests.support.releases.fork_server import command_line
 
 MIRROR_OPTIONS = {"plain": {}, "recommended": {"strict-writes": "on", "strict-reads": "on"}}
 NEVER = 10**9  # seconds; only a heal sends files off site
@@ -159,7 +159,7 @@ def _settle(volume: Any) -> None:
 def _volgraph(spec: Path, arguments: str) -> str:
     """Run a command in this process, and return its output."""
     with redirect_stdout(output := io.TextIOWrapper(io.BytesIO())):
-        status = command.main(shlex.split(arguments.replace("SPEC", str(spec))))
+        status = command_line().main(shlex.split(arguments.replace("SPEC", str(spec))))
     output.seek(0)
     assert status == 0, f"volgraph {arguments} exited with {status}: {output.read()}"
     return output.read()

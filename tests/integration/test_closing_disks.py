@@ -9,7 +9,7 @@ import pytest
 
 import volgraph
 from tests.support.waiting import HANG_SECONDS
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators import Afr, Client, Posix, Server
 

@@ -72,20 +72,20 @@ def test_code_on_root_file_system_resolves_only_replication(tmp_path, is_on_root
         from volgraph.translators import Afr, Memory
         volgraph.imports._is_on_root = lambda path: {is_on_root}
         with volgraph.open_sync(Afr("m", [Memory("a"), Memory("b")], strict_writes=False)):
-            print("volgraph.translators.cluster.afr.default.heal.entry" in sys.modules, "volgraph.trash" in sys.modules)
+            print("volgraph.translators.cluster.afr.blame.heal.entry" in sys.modules, "volgraph.trash" in sys.modules)
     """
 
     assert python(program, tmp_path) == f"True {not is_on_root}\n"
 
 
-@pytest.mark.parametrize(("strict_writes", "package"), [(False, "default"), (None, "strict")])
+@pytest.mark.parametrize(("strict_writes", "package"), [(False, "blame"), (None, "strict")])
 def test_mirror_imports_only_its_protocol_until_everything_is_resolved(tmp_path, strict_writes, package):
     program = f"""if True:
         import sys, volgraph.imports
         from volgraph.translators import Afr, Memory
         def print_protocols():
             afr = "volgraph.translators.cluster.afr."
-            print(*(each for each in ("default", "strict") if afr + each in sys.modules))
+            print(*(each for each in ("blame", "strict") if afr + each in sys.modules))
         volgraph.imports._is_on_root = lambda path: True
         with volgraph.open_sync(Afr("m", [*map(Memory, "ab")], strict_writes={strict_writes})) as vol:
             vol.write_bytes("/f", b"data")

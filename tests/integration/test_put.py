@@ -20,8 +20,8 @@ from tests.support.rules import BLAME
 from tests.support.scenarios.serving import served_mirror
 from tests.support.stack_matrix import CLUSTERS, KINDS, Stack
 from tests.support.waiting import wait_until
+from volgraph.graph.staging import staged_name
 from volgraph.translators import Afr
-from volgraph.vfs.staging import staged_name
 
 pytestmark = pytest.mark.anyio
 

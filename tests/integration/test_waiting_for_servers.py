@@ -11,7 +11,7 @@ import volgraph
 from tests.support.protocol.simulated import PORT, both_backends, serving
 from tests.support.rules import blame_mirror
 from tests.support.waiting import HANG_SECONDS
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.graph.net.asyncio import Sockets
 from volgraph.testing.runtime.loop import run
 from volgraph.testing.runtime.network import SimNetwork, simulated

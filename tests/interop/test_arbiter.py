@@ -13,7 +13,7 @@ from tests.support.gluster.glusterd import Cluster, Volume
 from tests.support.gluster.trees import fill_shallow, in_child, local_snapshot
 from tests.support.scenarios.brick_contents import contents, pending_heals, without_links
 from tests.support.waiting import wait_until
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.testing.in_place import write_in_place
 
 pytestmark = pytest.mark.usefixtures("on_tmpfs")

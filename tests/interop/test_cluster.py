@@ -22,11 +22,11 @@ from tests.support.gluster.trees import fill_shallow, in_child, local_snapshot
 from tests.support.gluster.volfiles import replicate_volfile
 from tests.support.paths import ROOT
 from tests.support.waiting import wait_until
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.graph import ROOT_GFID, Gfid
 from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr
-from volgraph.translators.cluster.afr.default.heal.daemon import HealDaemon
+from volgraph.translators.cluster.afr.blame.heal.daemon import HealDaemon
 from volgraph.volspec import parse
 
 pytestmark = pytest.mark.usefixtures("on_tmpfs")

@@ -18,7 +18,7 @@ from tests.support.gluster.trees import fill_shallow, in_child, local_snapshot
 from tests.support.put_scenes import check_replacement
 from tests.support.status import commands, findings, printed_commands, status
 from tests.support.waiting import wait_until
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Loc
 from volgraph.translators import Distribute
 from volgraph.translators.cluster.distribute.entry_ops import child_for_new

@@ -13,7 +13,7 @@ import volgraph
 from tests.support.cases import nightly
 from tests.support.gluster.cluster_volumes import mirrored_with_a_directory
 from tests.support.gluster.glusterd import Cluster, Volume
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.testing.in_place import write_in_place
 
 pytestmark = pytest.mark.usefixtures("on_tmpfs")

@@ -98,7 +98,7 @@ def test_unmount_reports_that_mount_process_is_suspended(base: Path) -> None:
 CRASHES_AT_STARTUP = """
 import sys
 import anyio
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.translators import Afr
 
 async def fails(self):
@@ -286,7 +286,7 @@ async def test_async_volume_can_be_mounted_on_running_loop(base: Path) -> None:
 
 STATUS_WITH_SHORT_TIMEOUT = """
 import sys
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.fuse import status as health
 
 health.REPLY_SECONDS = 1.0

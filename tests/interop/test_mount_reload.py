@@ -20,7 +20,7 @@ from tests.support.reloading import (
     write_photos_spec,
 )
 from tests.support.waiting import wait_until
-from volgraph.command import main
+from volgraph.cli.main import main
 
 pytestmark = pytest.mark.usefixtures("on_tmpfs")
 

@@ -24,7 +24,7 @@ from tests.support.gluster.mounts import (
     served,
 )
 from tests.support.status import printed_commands
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.fuse import mountpoint
 from volgraph.graph import Graph
 from volgraph.translators import Memory
@@ -149,7 +149,7 @@ def test_file_system_below_the_dead_mounts_is_kept(place):
 
 CRASHES_ON_MKNOD = """
 import sys
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.fuse.entry_ops import Names
 
 async def fails():

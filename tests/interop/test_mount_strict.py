@@ -13,7 +13,7 @@ from tests.support.partitions.cluster import cluster as cluster
 from tests.support.partitions.cluster import mirror_spec
 from tests.support.scenarios.unfilled import lose_majority
 from tests.support.waiting import wait_until
-from volgraph.translators.common.terms import DIRTY_KEY
+from volgraph.translators.storage.strict.terms import DIRTY_KEY
 
 pytestmark = pytest.mark.usefixtures("on_tmpfs")
 

@@ -9,7 +9,7 @@ import pytest
 import volgraph
 from tests.support.scenarios.disk_mirrors import common_files
 from tests.support.waiting import wait_until
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr
 

@@ -16,7 +16,7 @@ end-volume
 """
 SCRIPT = r"""
 import json, os, fsspec
-from volgraph.command import main
+from volgraph.cli.main import main
 
 out = os.path.abspath("out [1]")
 commands = (

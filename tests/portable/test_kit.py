@@ -32,7 +32,7 @@ def test_readme_examples_run(other_python, tmp_path):
 def test_generated_program_passes_and_reports_its_skipped_crash_test(other_python):
     code = f"""
 import pytest
-from volgraph.command import main
+from volgraph.cli.main import main
 raise SystemExit(main(["new", "--program", "notes"]) or pytest.main([*{PYTEST}, "-rs", "notes"]))
 """
     printed = output(other_python.run("-c", code))

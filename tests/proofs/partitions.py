@@ -4,9 +4,9 @@ from contextlib import contextmanager
 from unittest import mock
 
 from volgraph.fuse.mount import Invalidator
-from volgraph.translators.cluster.afr.default import fops
-from volgraph.translators.cluster.afr.default.read.inode_read import read
-from volgraph.translators.cluster.afr.default.txn.transaction import Transaction
+from volgraph.translators.cluster.afr.blame import fops
+from volgraph.translators.cluster.afr.blame.read.inode_read import read
+from volgraph.translators.cluster.afr.blame.txn.transaction import Transaction
 from volgraph.translators.cluster.afr.mirror.locks.forwarded import CallerLocks
 from volgraph.translators.cluster.afr.strict.holds import Hold
 

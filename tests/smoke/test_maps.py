@@ -11,13 +11,14 @@ from volgraph import graph
 from volgraph.graph import xdata
 
 SUBPACKAGES = [each.name for each in pkgutil.iter_modules(graph.__path__, "volgraph.graph.") if each.ispkg]
+MAPPED = ["volgraph.graph", *SUBPACKAGES, "volgraph.vfs", "volgraph.reloading", "volgraph.translators.storage.strict"]
 
 
 def first_column(table):
     return [name for row in re.findall(r"(?m)^ *(\S+(?:, \S+)*)  +\S", table) for name in row.split(", ")]
 
 
-@pytest.mark.parametrize("name", ["volgraph.graph", *SUBPACKAGES, "volgraph.vfs"])
+@pytest.mark.parametrize("name", MAPPED)
 def test_package_map_lists_each_module_once(name):
     package = import_module(name)
 

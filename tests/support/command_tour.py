@@ -21,7 +21,7 @@ from pathlib import Path
 
 import volgraph
 from volgraph.cli import COMMANDS
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.graph import host
 from volgraph.text import quoted
 

@@ -16,7 +16,7 @@ import pytest
 
 from tests.support.paths import ROOT
 from tests.support.waiting import HANG_SECONDS
-from volgraph.command import main
+from volgraph.cli.main import main
 
 type Run = Callable[..., tuple[int, str]]
 type Runner = Callable[..., tuple[int, str, str]]
@@ -65,7 +65,7 @@ def command_process(*argv: str, cwd: Path | str = ".", **environment: str) -> su
 
 _INTERRUPTED = """
 import os, pathlib, signal, sys
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.translators import DelayGen
 
 delay = DelayGen._late

@@ -15,7 +15,7 @@ from tests.support.forked.process import start_python
 from tests.support.mirror_kinds import PAIR, MirrorKind
 from tests.support.paths import ROOT
 from tests.support.waiting import HANG_SECONDS, wait_until
-from volgraph.command import main
+from volgraph.cli.main import main
 
 PAGES = "".join((ROOT / "docs" / part / "reload.md").read_text() for part in ("guide", "reference/blame-rules"))
 RECIPES = {

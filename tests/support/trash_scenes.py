@@ -13,10 +13,10 @@ from tests.support.put_scenes import scene
 from tests.support.trash import LOSSES
 from volgraph import fail, testing
 from volgraph.graph import FOPS
+from volgraph.graph.staging import is_staged
 from volgraph.translators import Afr, Memory, Trash
 from volgraph.translators.storage.memory import MemoryStore
 from volgraph.translators.storage.memory.store import Names, possible
-from volgraph.vfs.staging import is_staged
 
 DURABLE_LOSSES = {
     "put": lambda vol, path: vol.put(path, b"new"),

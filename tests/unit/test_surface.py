@@ -29,7 +29,7 @@ INNER |= {"version"}  # a property: tests/unit/vfs/test_put.py
 INNER |= {"watch"}  # tests/integration/test_watch.py
 INNER |= {"profile"}  # tests/integration/test_profile.py
 INNER |= {"admin"}  # the commands are built on it: tests/integration/cli
-INNER |= {"reconfigure"}  # it needs a reloadable volume: tests/integration/reload
+INNER |= {"reconfigure"}  # it needs a reloadable volume: tests/integration/reloading
 
 
 OF_IO = set(dir(io.RawIOBase)) - set(dir(File)) | {"mode", "size"}

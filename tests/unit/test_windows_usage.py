@@ -10,7 +10,7 @@ import volgraph
 from tests.support.docs import code_blocks
 from volgraph import spec_checks
 from volgraph.cli import cp, files
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.translators import Memory
 from volgraph.translators.storage.memory import MemoryStore
 

@@ -35,12 +35,12 @@ from volgraph.graph.errors import ABSENT, normalize_errno
 from volgraph.graph.features import InlineFile
 from volgraph.graph.helpers import entries_of
 from volgraph.graph.logs import best_effort, get_logger
+from volgraph.graph.runtime.syscalls import KEEP_SIZE
+from volgraph.graph.staging import is_staged, staged_name
 from volgraph.graph.xdata import CHECK_ONLY_KEY, IF_TARGET_KEY, LOST_KEY, PRE_IMAGE_KEY
 from volgraph.translators.common.missed_changes import check_expected, expected_by, expecting, is_from_mirror
-from volgraph.translators.common.parking import PARKING_GFID
-from volgraph.translators.storage.strict_mode import BrickKind, kind_of
-from volgraph.vfs.file import KEEP_SIZE
-from volgraph.vfs.staging import is_staged, staged_name
+from volgraph.translators.storage.strict.mode import BrickKind, kind_of
+from volgraph.translators.storage.strict.parking import PARKING_GFID
 
 from .paths import PathTracker
 

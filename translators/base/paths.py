@@ -26,7 +26,7 @@ from volgraph.graph import (
 from volgraph.graph.features import NO_OBJECT, HintedLoc, PathQuery, Resolved, Resolver
 from volgraph.graph.translator import FopTable
 from volgraph.graph.xdata import PATH_KEY
-from volgraph.translators.common.parking import PARKING_GFID
+from volgraph.translators.storage.strict.parking import PARKING_GFID
 
 from .files import Files
 

@@ -8,10 +8,8 @@ because they share these modules:
     permissions     permission checks and POSIX ACLs
     changelog       xattrop arithmetic, the heal indexes and baselines
     missed_changes  the journal of changes that other replicas missed, by name
-    strict_mode     the marker of a strict mirror
-    recent          the marks of the copies that a power loss may have changed
     drift           stamps that reveal out-of-band edits
-    watches         the ranges that change while a heal has released its lock
+    strict          what a strict mirror needs from a brick
 
 `fd_locks` tracks fcntl locks on the client side, for protocol/client and cluster/afr. `direct_copy` is
 an optional interface of bricks that speeds up heals.

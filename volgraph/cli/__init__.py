@@ -2,6 +2,7 @@
 
 The other modules support the commands:
 
+    main         the entry point: dispatch, errors and the exit status
     startup      garbage collector and standard streams
     parser       argument parsers with one-line errors
     common       the event loop, shared arguments, opening specs, output and hints

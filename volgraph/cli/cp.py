@@ -21,7 +21,7 @@ from volgraph.graph.graph import written_nodes
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.status import Remedy
 from volgraph.graph.status.text import with_remedies
-from volgraph.translators.storage.strict_mode import ModeUser
+from volgraph.translators.storage.strict.mode import ModeUser
 from volgraph.volspec.reading import YAML_SUFFIXES
 lazy from volgraph.translators.cluster.distribute import link_file_target
 

@@ -7,7 +7,7 @@ from volgraph.graph.admin import LocalDisk, find
 from volgraph.graph.graph import sites_of, written_nodes
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.translators.cluster.afr import Afr, Obstacle, Reason, obstacle_on, with_modes
-from volgraph.translators.storage.strict_mode import MODE_KEY
+from volgraph.translators.storage.strict.mode import MODE_KEY
 
 from ..spec_checks import downgrade_warning
 from ..text import spec_words

@@ -18,7 +18,7 @@ from volgraph.graph.admin import Following, Remote, mirrors_in
 from volgraph.graph.graph import DEPTH_MAX, depth_of, sites_of, written_children
 from volgraph.graph.translator import implementation_of
 from volgraph.translators.cluster.afr import Afr, Forecast, Obstacle, Quorum, with_modes
-from volgraph.translators.storage.strict_mode import endpoint_of
+from volgraph.translators.storage.strict.mode import endpoint_of
 
 from ..spec_checks import Export, exports_behind, served_obstacle
 from .init_specs import Member

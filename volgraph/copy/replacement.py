@@ -9,12 +9,12 @@ from random import SystemRandom
 
 from volgraph.graph import host
 from volgraph.graph.logs import best_effort, get_logger, ignoring
+from volgraph.graph.staging import staged_name
+from volgraph.graph.xattr_names import CAPABILITY, HOST_XATTRS, LABEL_KEY
 
 from ..vfs.dir_syncs import UNSUPPORTED
 from ..vfs.in_place import InPlaceOnly
 from ..vfs.put import NOT_PERMITTED
-from ..vfs.staging import staged_name
-from ..vfs.xattr_names import CAPABILITY, HOST_XATTRS, LABEL_KEY
 
 log = get_logger()
 

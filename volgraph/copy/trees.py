@@ -32,7 +32,9 @@ from volgraph.graph import Buffer, Call, Gfid, Loc, NewAttributes, Space, State,
 from volgraph.graph.features import INLINE_BYTES_MAX, InlineFile, features_of
 from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
 from volgraph.graph.runtime.local_names import LocalNames, require_storable
+from volgraph.graph.staging import choose_staged_name, is_staged
 from volgraph.graph.transparency import look_through
+from volgraph.graph.xattr_names import CAPABILITY, NEVER_COPIED
 from volgraph.graph.xdata import HOLDER_KEY
 lazy from volgraph.graph.status.tree import NodeStatus
 lazy from volgraph.translators.storage.changelog import is_arbiter_marker
@@ -43,8 +45,6 @@ from ..vfs.dirs import stat_result
 from ..vfs.file import IO_BYTES_MAX, File, Mode
 from ..vfs.file_ops import VolumeFiles
 from ..vfs.put import OVERWRITE, Upload
-from ..vfs.staging import choose_staged_name, is_staged
-from ..vfs.xattr_names import CAPABILITY, NEVER_COPIED
 from .replacement import RunBlocking, local_replacement, staged_beside
 lazy from ..admin import admin_of
 

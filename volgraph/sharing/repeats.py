@@ -17,10 +17,9 @@ from typing import Any, NamedTuple
 import attrs
 
 from volgraph.graph import Call, Gfid, Iatt, Loc, Made, Translator, outcome_unknown
+from volgraph.graph.staging import is_staged
 from volgraph.graph.xdata import FRESH_GFID_KEY, fresh_gfid_xdata
 from volgraph.translators.protocol import ONE_TIME_FLAGS, REOPENING
-
-from ..vfs.staging import is_staged
 
 type Arguments = tuple[Any, ...]
 """The arguments of a fop, beginning with its `Call`."""

@@ -11,10 +11,8 @@ file         open files
 put          the atomic replacement of a file
 in_place     the files that cannot be replaced
 dir_syncs    the durability of a replacement's directory entry
-xattr_names  the xattrs that are not simply copied
 sources      the data of a `put`
-staging      its temporary files
-expiry       the removal of abandoned ones
+expiry       the removal of its abandoned temporary files
 dirs         directory listings
 watch        the paths that other clients change
 portal       event loop threads and blocking wrappers

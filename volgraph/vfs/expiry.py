@@ -14,13 +14,13 @@ from volgraph.graph.errors import ABSENT
 from volgraph.graph.helpers import INTERNAL_PID, entries_of
 from volgraph.graph.logs import best_effort, get_logger, ignoring
 from volgraph.graph.replies import DIRECTORY
+from volgraph.graph.staging import ABANDONED_NS, is_staged, resembles_leftover
 
 from ..errors import StrPath
 from . import dirs
 from .attr_ops import VolumeAttributes
 from .client import Caller
 from .resolver import PathResolver, as_bytes, components
-from .staging import ABANDONED_NS, is_staged, resembles_leftover
 
 log = get_logger()
 

@@ -35,6 +35,7 @@ from volgraph.graph import (
 from volgraph.graph.attempt import Attempt, current_attempt
 from volgraph.graph.features import features_of
 from volgraph.graph.logs import best_effort, get_logger
+from volgraph.graph.runtime.syscalls import KEEP_SIZE
 
 from ..errors import StrPath, Unpicklable, at_path
 from .client import Caller
@@ -52,9 +53,6 @@ ITERATION_BYTES = 128 << 10
 """How much an iteration over lines reads at a time."""
 
 CLOSED_FILE = "I/O operation on closed file"
-
-KEEP_SIZE = 1
-"""FALLOC_FL_KEEP_SIZE, for fallocate."""
 
 
 @frozen

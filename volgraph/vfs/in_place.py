@@ -7,6 +7,8 @@ from volgraph.graph import Gfid, Iatt
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.features import features_of
 from volgraph.graph.logs import get_logger, ignoring
+from volgraph.graph.staging import is_staged_for
+from volgraph.graph.xattr_names import TRASH_KEY
 
 from ..errors import StrPath
 from . import dirs
@@ -14,8 +16,6 @@ from .dir_syncs import UNSUPPORTED
 from .file import Mode
 from .open_ops import VolumeOpens
 from .resolver import Place
-from .staging import is_staged_for
-from .xattr_names import TRASH_KEY
 
 log = get_logger()
 

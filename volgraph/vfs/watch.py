@@ -26,13 +26,13 @@ from volgraph.graph.helpers import subscribe_changes, unsubscribe_changes, why_c
 from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.plugins.class_checks import is_plugin
 from volgraph.graph.runtime.concurrency import run_concurrently
+from volgraph.graph.staging import is_staged
 from volgraph.graph.transparency import is_transparent
 
 from ..errors import CLOSED, at_path
 from . import dirs
 from .client import Caller
 from .resolver import PathResolver, Place, as_bytes, as_given
-from .staging import is_staged
 
 log = get_logger()
 

@@ -10,7 +10,7 @@ from tests.support.mirrors import disk_mirror, recommended_disk_mirror
 from volgraph.graph import walk
 from volgraph.graph.healing import HealItem, HealReport
 from volgraph.testing.in_place import write_in_place
-from volgraph.translators.cluster.afr.default.heal import survey
+from volgraph.translators.cluster.afr.blame.heal import survey
 
 pytestmark = pytest.mark.anyio
 

@@ -24,7 +24,7 @@ from tests.support.waiting import until
 from volgraph.graph import FOPS
 from volgraph.graph.status.tree import node_as_json, node_from_json
 from volgraph.translators import Distribute, Follow, Memory, Trash, Unify
-from volgraph.translators.cluster.afr.default.heal import batch
+from volgraph.translators.cluster.afr.blame.heal import batch
 from volgraph.translators.cluster.afr.strict import batches as strict_batches
 from volgraph.translators.cluster.unify import backlog
 from volgraph.translators.storage.memory import MemoryStore

@@ -7,7 +7,7 @@ import pytest
 
 from volgraph.cli import COMMANDS
 from volgraph.cli.completion import parsers
-from volgraph.command import _parse, main
+from volgraph.cli.main import _parse, main
 
 PARSERS = parsers()
 

@@ -69,7 +69,7 @@ def test_without_cryptography_only_a_spec_with_a_cipher_fails(key, tmp_path):
     program = """if True:
         import sys
         sys.modules["cryptography"] = None
-        from volgraph.command import main
+        from volgraph.cli.main import main
         from volgraph.translators import Cipher
         assert main(["explain"]) == main(["explain", "features/cipher"]) == 0
         assert main(["check", "c.vol"]) != 0

@@ -12,7 +12,7 @@ import pytest
 from tests.support.commands import command
 from tests.support.waiting import HANG_SECONDS
 from volgraph.cli import COMMANDS
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.graph.extras import install_hint
 
 COMPLETIONS = {

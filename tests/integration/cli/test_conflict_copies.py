@@ -21,7 +21,7 @@ from volgraph.graph import ROOT_LOC, Call, Translator, fail
 from volgraph.graph.status.tree import NodeStatus, node_as_json, node_from_json
 from volgraph.text import SpecWords
 from volgraph.translators import Afr, Memory, Posix, Unify
-from volgraph.translators.cluster.afr.default.heal import conflict_copies
+from volgraph.translators.cluster.afr.blame.heal import conflict_copies
 from volgraph.translators.cluster.afr.mirror import superblock
 from volgraph.translators.common.cluster import file_of, is_conflict_copy, with_tag
 

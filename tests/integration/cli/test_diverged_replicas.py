@@ -17,10 +17,10 @@ import volgraph
 from tests.support.mirror_kinds import PAIR
 from tests.support.status import printed_commands
 from volgraph.admin import admin_of
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.graph import ROOT_GFID, Call, Loc
 from volgraph.testing.in_place import write_in_place
-from volgraph.translators.cluster.afr.default.heal import conflict_copies
+from volgraph.translators.cluster.afr.blame.heal import conflict_copies
 
 
 def write_blame_pair(directory):

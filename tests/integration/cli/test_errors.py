@@ -16,7 +16,7 @@ import pytest
 
 import volgraph
 from tests.support.commands import VOLGRAPH, Runner
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.volspec import parse
 
 POSIX = "volume p\n  type storage/posix\n  option directory {directory}\nend-volume\n"

@@ -13,7 +13,7 @@ import volgraph
 from tests.support.waiting import HANG_SECONDS
 from volgraph import Graph, Seams, SpecError
 from volgraph.cli.common import VolumePath, any_path
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.opening import address_of
 from volgraph.testing.runtime.network import SimNetwork
 from volgraph.translators import Memory, Server

@@ -14,7 +14,7 @@ import volgraph
 from tests.support.commands import Runner, runner
 from tests.support.mirror_kinds import on_recommended
 from volgraph.cli.common import NOT_MADE_ABOVE
-from volgraph.command import main
+from volgraph.cli.main import main
 
 
 @pytest.fixture

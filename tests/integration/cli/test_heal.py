@@ -504,7 +504,7 @@ def test_progress_prints_once_a_minute_without_a_terminal(capsys: pytest.Capture
 
 @on_both_kinds
 def test_progress_is_shown_while_another_process_owns_the_bricks(mirror_directory: Path) -> None:
-    script = "import volgraph.cli.common as o, volgraph.command as c; o.LINE_SECONDS = 0; c.main()"
+    script = "import volgraph.cli.common as o, volgraph.cli.main as c; o.LINE_SECONDS = 0; c.main()"
     heal = [sys.executable, "-c", script, "scrub", "--rate=100KB", f"--set=dir={mirror_directory}", "m.vol"]
     with volgraph.open_sync("m.vol", params={"dir": str(mirror_directory)}) as owner:
         for number in range(64):  # a strict scrub holds a file's lock, so it pauses only between files
@@ -552,9 +552,9 @@ def test_heal_reports_offline_children(run: Runner, tmp_path: Path, kind: str, s
 
 BUGGY_HEALER = """
 import sys
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.translators.cluster.afr.mirror.changelog import Kind
-from volgraph.translators.cluster.afr.default.heal import inode as one_object
+from volgraph.translators.cluster.afr.blame.heal import inode as one_object
 
 async def fails(*args):
     raise KeyError(0)

@@ -18,7 +18,7 @@ from tests.support.storage.bricks import AS_ROOT
 from tests.support.storage.unprivileged import USER, run_unprivileged
 from volgraph.cli import heal
 from volgraph.cli.common import DirectoryCounts
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.graph import fail
 from volgraph.translators import Afr
 

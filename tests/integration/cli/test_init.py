@@ -174,7 +174,7 @@ def test_init_examples_of_the_reference_create_their_specs(tmp_path):
 KILLED = """
 import os, signal, sys
 from volgraph.cli.heal_output import ProgressLine
-from volgraph.command import main
+from volgraph.cli.main import main
 
 def healed(self, count):
     if any(name != ".glusterfs" for name in os.listdir("b")):
@@ -313,7 +313,7 @@ def test_unreadable_directory_is_refused_by_name(monkeypatch):
 def test_unprivileged_init_tolerates_unreadable_lost_and_found():
     script = """
 import os, sys
-from volgraph.command import main
+from volgraph.cli.main import main
 main(["init", "imports.vol", "x", "y"])  # the user may be unable to read the modules that these import
 main(["status", "--check", "imports.vol"])
 os.setgid(77), os.setuid(77)

@@ -13,7 +13,7 @@ from tests.support.mirrors import mirror_volfile
 LS = """
 import sys
 from volgraph.cli import startup
-from volgraph.command import main
+from volgraph.cli.main import main
 startup.SHORT_SECONDS = 1000  # also on a busy machine, this is a short command
 status = main(["ls", "m.vol:/"])
 print(status, *sorted(sys.modules))
@@ -30,7 +30,7 @@ NOT_NEEDED = [
         "volgraph.graph.status.tree",
         "volgraph.graph.status.probe",
     ),
-    *("volgraph.translators.cluster.afr.strict", "volgraph.translators.cluster.afr.default.reconcile.entry"),
+    *("volgraph.translators.cluster.afr.strict", "volgraph.translators.cluster.afr.blame.reconcile.entry"),
     *("difflib", "json", "uuid", "tempfile"),
 ]
 
@@ -72,7 +72,7 @@ def test_ls_of_a_strict_mirror_does_not_import_the_blame_rules(tmp_path: Path) -
     modules = python(LS, tmp_path)
 
     assert "volgraph.translators.cluster.afr.strict" in modules
-    assert "volgraph.translators.cluster.afr.default" not in modules
+    assert "volgraph.translators.cluster.afr.blame" not in modules
 
 
 def test_importing_volgraph_loads_no_graph(tmp_path: Path) -> None:

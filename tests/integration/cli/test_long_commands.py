@@ -15,7 +15,7 @@ from tests.support.status import findings, status
 from tests.support.waiting import wait_until
 from volgraph.cli import common
 
-UNPACED = "import volgraph.cli.common as o, volgraph.command as c; o.LINE_SECONDS = o.POLL_SECONDS = 0; c.main()"
+UNPACED = "import volgraph.cli.common as o, volgraph.cli.main as c; o.LINE_SECONDS = o.POLL_SECONDS = 0; c.main()"
 SLOW_POOL = """
 volume disk
   type storage/posix

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.paths import ROOT
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.testing import CheckFailed
 
 

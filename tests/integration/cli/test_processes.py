@@ -14,7 +14,7 @@ import pytest
 from tests.support.cases import nightly
 from tests.support.commands import VOLGRAPH
 from tests.support.mirror_kinds import on_recommended
-from volgraph.command import main
+from volgraph.cli.main import main
 
 SERVED = """
 volume brick
@@ -377,7 +377,7 @@ def interrupt(event, args):
 
 signal.signal(signal.SIGINT, signal.default_int_handler)
 sys.addaudithook(interrupt)
-from volgraph.command import main
+from volgraph.cli.main import main
 sys.exit(main(["status", "m.vol"]))
 """
 

@@ -9,7 +9,7 @@ import volgraph
 from tests.support.commands import Runner, command_process, runner
 from tests.support.status import printed_commands
 from tests.support.waiting import wait_until
-from volgraph.command import main
+from volgraph.cli.main import main
 
 DISKS = ("a", "b", "names")
 BRICKS = "".join(f"volume {name}\n  type storage/posix\n  option directory {name}\nend-volume\n" for name in DISKS)

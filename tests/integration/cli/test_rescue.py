@@ -8,7 +8,7 @@ import pytest
 import volgraph
 from tests.support.mirror_kinds import PAIR
 from volgraph.cli.cp import mirrors_above
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.graph import ROOT_GFID
 from volgraph.translators import Posix
 

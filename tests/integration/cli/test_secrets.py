@@ -14,7 +14,7 @@ import volgraph
 from tests.support.mirrors import mirror_volfile
 from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph import Translator, option
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.graph import link
 from volgraph.graph.linking.redaction import redacted
 from volgraph.graph.options import text, uuid

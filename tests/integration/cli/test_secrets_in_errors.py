@@ -9,7 +9,7 @@ import yaml
 import volgraph
 from tests.support.secret_specs import MARK, TYPES, Vault, all_text_of, broken_specs
 from volgraph import Translator, option
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.graph import all_that_is_wrong, link
 from volgraph.graph.options import OptionType
 from volgraph.opening import graph_of

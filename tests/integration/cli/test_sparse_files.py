@@ -76,8 +76,8 @@ def test_init_does_not_read_holes(tmp_path):
 
 TERMINATED_WHILE_COMPARING = """
 import os, signal, sys
-from volgraph.command import main
-from volgraph.translators.cluster.afr.default.heal import compare
+from volgraph.cli.main import main
+from volgraph.translators.cluster.afr.blame.heal import compare
 
 blocks = 0
 

@@ -10,7 +10,7 @@ import pytest
 from tests.support.commands import Runner, runner
 from volgraph import __version__, parse, volspec
 from volgraph.cli import COMMANDS
-from volgraph.command import main
+from volgraph.cli.main import main
 
 GOOD = "volume a\n  type storage/memory\nend-volume\n\nvolume top\n  type debug/trace\n  subvolumes a\nend-volume\n"
 BAD = "volume a\n  type storage/posix\n  option directry /srv/a\nend-volume\n"

@@ -495,7 +495,7 @@ def test_watch_reports_outage_once_although_its_reason_changes(
 @on_recommended
 def test_watch_prints_each_change_once(run: Runner, tmp_path: Path) -> None:
     run("mkdir", "m.vol:/d")
-    script = "import volgraph.cli.status as s, volgraph.command as c; s.WATCH_SECONDS = 0.3; c.main()"
+    script = "import volgraph.cli.status as s, volgraph.cli.main as c; s.WATCH_SECONDS = 0.3; c.main()"
     words = [sys.executable, "-c", script, "status", "--watch", "--set", f"dir={tmp_path}", "m.vol"]
     with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True) as watching:
         assert watching.stdout is not None

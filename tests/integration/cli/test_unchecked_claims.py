@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from volgraph.command import main
+from volgraph.cli.main import main
 
 
 @pytest.fixture(autouse=True)

@@ -15,7 +15,7 @@ import volgraph
 from tests.support.commands import interrupted_command
 from tests.support.mirror_kinds import PAIR, RECOMMENDED, MirrorKind, on_both_kinds
 from volgraph import Translator, Volume
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.fsspec.filesystem import VolumeFileSystem
 from volgraph.graph import ChildDown
 from volgraph.translators import Afr, DelayGen, Memory

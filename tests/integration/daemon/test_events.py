@@ -28,7 +28,7 @@ from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, State, fail
 from volgraph.testing import run
 from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Posix, Unify
-from volgraph.translators.cluster.afr.default.heal import daemon
+from volgraph.translators.cluster.afr.blame.heal import daemon
 from volgraph.translators.cluster.afr.mirror.heal import service
 
 type Act = Callable[[ServedMirror, MirrorClient], Awaitable[None]]

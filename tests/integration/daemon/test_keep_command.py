@@ -18,8 +18,8 @@ import pytest
 
 import volgraph
 from tests.support.mirror_kinds import on_recommended
+from volgraph.cli.main import main
 from volgraph.cli.serve import unlogged_warnings
-from volgraph.command import main
 from volgraph.graph import link
 from volgraph.volspec import parse
 

@@ -17,13 +17,13 @@ from volgraph.daemon import schedule
 from volgraph.daemon.events import event_fields
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc, fail
 from volgraph.graph.healing import HealReport, HealRequest
+from volgraph.graph.staging import staged_name
 from volgraph.graph.xdata import OUT_OF_BAND
 from volgraph.testing import run
 from volgraph.translators import Afr, Memory
 from volgraph.translators.cluster.afr.mirror.admin import AfrAdmin
 from volgraph.translators.cluster.afr.mirror.heal.throttle import Throttle
 from volgraph.translators.cluster.afr.mirror.replica_set import ReplicaSet
-from volgraph.vfs.staging import staged_name
 
 EVERY = 300.0
 PLANNED = attrs.evolve(PLAN, verify_every=EVERY)

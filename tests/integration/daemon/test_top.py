@@ -17,7 +17,7 @@ from tests.support.daemon.kept_mirror import PLAN
 from tests.support.daemon.profiles import fetch, page_url, samples
 from tests.support.reloading import service
 from tests.support.waiting import HANG_SECONDS, until, wait_until
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.daemon import reloads
 from volgraph.daemon.daemon import kept
 from volgraph.daemon.metrics import metrics

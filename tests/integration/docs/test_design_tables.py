@@ -3,7 +3,7 @@
 import re
 
 from tests.support.paths import ROOT
-from volgraph.translators.cluster.afr.default.reconcile.entry import Rule
+from volgraph.translators.cluster.afr.blame.reconcile.entry import Rule
 from volgraph.translators.cluster.afr.mirror import changelog, superblock
 
 

@@ -20,7 +20,7 @@ from tests.support.commands import shell_environment
 from tests.support.paths import ROOT
 from tests.support.waiting import HANG_SECONDS
 from volgraph import Graph, Spec, link, load, parse, volspec
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.graph import Translator
 from volgraph.graph.linking import render
 from volgraph.translators import Server

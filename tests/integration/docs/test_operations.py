@@ -17,7 +17,7 @@ from tests.support.gluster.real_gluster import free_port
 from tests.support.paths import ROOT
 from tests.support.reloading import COMMAND, apply_diff, service
 from tests.support.waiting import HANG_SECONDS, wait_until
-from volgraph.command import main
+from volgraph.cli.main import main
 
 SECTION = re.compile(r"^##? (.*?)\n(.*?)(?=^## |\Z)", re.MULTILINE | re.DOTALL)
 VARIABLE = re.compile(r"\d{4}-\d\d-\d\d( \d\d:\d\d:\d\d)?|<?[\d.]+ ms|[\d,.]+ [KMGTP]iB")

@@ -13,8 +13,8 @@ from docs.tools import generate
 from tests.support.paths import ROOT
 from volgraph import Translator, link, parse, translators
 from volgraph.cli import COMMANDS
+from volgraph.cli.main import main
 from volgraph.cli.pages import DETAILS, GENERATED, by_class, example_of, home_of, pages, write_page
-from volgraph.command import main
 from volgraph.graph import FOPS, Types, options_of, replies
 from volgraph.testing.conformance import contracts
 

@@ -14,7 +14,7 @@ from tests.support.commands import command
 from tests.support.listings import raw_listdir_sync
 from tests.support.mirror_kinds import PAIR
 from volgraph.fsspec import VolumeFileSystem
-from volgraph.vfs.staging import staged_name
+from volgraph.graph.staging import staged_name
 
 TREE = {"/p/x": b"x", "/p/sub/z": b"z", "/q/x": b"other x"}
 STAGED = staged_name(b"f", Random(0)).decode()

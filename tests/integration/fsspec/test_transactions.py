@@ -29,7 +29,7 @@ from tests.support.listings import raw_listdir_sync
 from volgraph import Volume
 from volgraph.fsspec.files import PendingWrite
 from volgraph.fsspec.filesystem import VolumeFileSystem
-from volgraph.vfs.staging import is_staged
+from volgraph.graph.staging import is_staged
 
 MEMORY = "volume a\n  type storage/memory\nend-volume\n"
 FLAKY = """
@@ -323,7 +323,7 @@ def fail_during_outage(fs: VolumeFileSystem) -> str:
 def run_suggested_commands(note: str) -> None:
     """Run the suggested commands, in one process for speed."""
     commands = [shlex.split(line) for line in re.findall(r": volgraph (.*)", note)]
-    code = f"from volgraph.command import main\nfor words in {commands}: assert not main(words), words"
+    code = f"from volgraph.cli.main import main\nfor words in {commands}: assert not main(words), words"
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
 
 

@@ -17,10 +17,10 @@ from tests.support.mirrors import memory_mirror, recommended_memory_mirror
 from tests.support.put_scenes import ACL
 from volgraph.graph import Loc
 from volgraph.graph.features import INLINE_BYTES_MAX
+from volgraph.graph.staging import staged_name
+from volgraph.graph.xattr_names import ACL_KEY
 from volgraph.translators import Distribute, Memory, Shard, Trace, Trash, Unify
 from volgraph.vfs.put import Upload
-from volgraph.vfs.staging import staged_name
-from volgraph.vfs.xattr_names import ACL_KEY
 
 LARGE = b"n" * (INLINE_BYTES_MAX + 1)
 STACKS = {

@@ -1,4 +1,4 @@
-"""The recommended mirror works without the packages that docs/architecture.md says it does not need."""
+"""The strict mirror works without the packages that docs/architecture.md says it does not need."""
 
 import os
 import re
@@ -90,12 +90,12 @@ def test_no_unneeded_package_can_be_imported_in_the_sandbox(sandbox):
     sandbox.python("-c", program, *BLOCKED)
 
     assert sandbox.refused_imports == BLOCKED
-    assert {"default", "unify", "distribute", "shard", "follow", "testing", "demo"} <= {
+    assert {"blame", "unify", "distribute", "shard", "follow", "testing", "demo"} <= {
         name.rpartition(".")[2] for name in BLOCKED
     }
 
 
-def test_server_in_the_sandbox_cannot_load_the_default_protocol(sandbox, tmp_path):
+def test_server_in_the_sandbox_cannot_load_the_blame_rules(sandbox, tmp_path):
     (tmp_path / "s.yaml").write_text(
         "volumes:\n"
         "  a: {type: storage/memory}\n"
@@ -109,7 +109,7 @@ def test_server_in_the_sandbox_cannot_load_the_default_protocol(sandbox, tmp_pat
     done = sandbox.python("-m", "volgraph", "serve", "s.yaml")
 
     assert done.returncode == 1
-    assert "volgraph.translators.cluster.afr.default is blocked" in done.stderr
+    assert "volgraph.translators.cluster.afr.blame is blocked" in done.stderr
 
 
 # --- the sizes on the page --------------------------------------------------------------------------------------------

@@ -13,7 +13,7 @@ from tests.proofs.power_loss.failing_disk import HangingDisk, InterceptingDisk
 from tests.support.scenarios.damaged_disk import DamagedDisk
 from tests.support.storage.disk_faults import seams_with
 from volgraph.admin import admin_of
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.graph import Space
 
 NAMES = [f"/d/e/f{number}" for number in range(4)]

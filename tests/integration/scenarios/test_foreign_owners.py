@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.storage.bricks import AS_ROOT
 from tests.support.storage.unprivileged import USER, run_unprivileged, user_directory
-from volgraph.command import main
+from volgraph.cli.main import main
 
 pytestmark = pytest.mark.skipif(not AS_ROOT, reason="only root can create another user's files")
 

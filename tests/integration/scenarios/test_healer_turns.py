@@ -153,7 +153,7 @@ def test_silent_lock_server_keeps_no_lock(rules):
 
 def test_large_file_that_a_new_client_skips_is_healed_by_a_waiting_one(rules, monkeypatch):
     monkeypatch.setattr("volgraph.translators.cluster.afr.strict.healer.QUICK_BYTES_MAX", 0)
-    monkeypatch.setattr("volgraph.translators.cluster.afr.default.heal.data.LONG_BYTES", 0)
+    monkeypatch.setattr("volgraph.translators.cluster.afr.blame.heal.data.LONG_BYTES", 0)
 
     async def main():
         async with site(rules) as cluster:

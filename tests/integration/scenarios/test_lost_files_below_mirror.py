@@ -14,7 +14,7 @@ import pytest
 import volgraph
 from tests.support.cases import soak_except
 from tests.support.rules import blame_mirror
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.graph import ROOT_GFID, Call, Loc, fail
 from volgraph.graph.xdata import LOST_KEY
 from volgraph.testing.in_place import write_in_place

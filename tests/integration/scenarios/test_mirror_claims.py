@@ -22,8 +22,8 @@ from volgraph.graph import ROOT_GFID, State, Translator
 from volgraph.opening import graph_of, volume_on
 from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Posix, Unify
-from volgraph.translators.cluster.afr.default.heal import outdated
-from volgraph.translators.cluster.afr.default.heal.daemon import HealDaemon
+from volgraph.translators.cluster.afr.blame.heal import outdated
+from volgraph.translators.cluster.afr.blame.heal.daemon import HealDaemon
 from volgraph.translators.protocol.client.handshake import QUICK_SECONDS
 
 pytestmark = pytest.mark.anyio

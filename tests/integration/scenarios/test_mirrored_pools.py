@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import volgraph
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.testing.in_place import write_in_place
 
 NAMES = [f"/f{number}" for number in range(4)]

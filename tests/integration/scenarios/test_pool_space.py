@@ -10,7 +10,7 @@ import pytest
 
 import volgraph
 from tests.proofs.power_loss.failing_disk import InterceptingDisk
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.graph import Seams
 from volgraph.testing.in_place import write_in_place
 from volgraph.translators.storage.posix.disk import recovery

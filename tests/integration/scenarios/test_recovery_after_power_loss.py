@@ -19,8 +19,8 @@ from tests.support.mirror_kinds import RECOMMENDED
 from tests.support.rules import BLAME
 from tests.support.waiting import HANG_SECONDS
 from volgraph.graph.runtime.syscalls import Disk
-from volgraph.translators.storage.recent import _place
-lazy from volgraph.translators.storage.posix.disk import recent
+from volgraph.translators.storage.strict.marks import _place
+lazy from volgraph.translators.storage.posix.disk.marks import FILE_NAME, decode
 
 FILES = 120
 KILLED = """
@@ -53,7 +53,7 @@ def crashed_mirror(directory, names, above=""):
 
 def unmarked_file(brick):
     """Return an old file that no heal compares. Gfids are random, so some share the mark of a recent change."""
-    marks = recent.decode((brick / ".glusterfs" / os.fsdecode(recent.FILE_NAME)).read_bytes())
+    marks = decode((brick / ".glusterfs" / os.fsdecode(FILE_NAME)).read_bytes())
     for path in sorted(brick.glob("d2/*")):
         word, bit = _place(os.getxattr(path, "trusted.gfid"))
         if not marks.get(word, 0) & bit:

@@ -8,7 +8,7 @@ import pytest
 import volgraph
 from tests.support.rules import blame_mirror
 from tests.support.status import printed_commands
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Memory
 from volgraph.translators.storage.memory import MemoryStore

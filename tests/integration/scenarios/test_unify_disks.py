@@ -14,7 +14,7 @@ import volgraph
 from tests.support.commands import Run, command
 from tests.support.rules import blame_mirror
 from volgraph.admin import admin_of
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.translators import Posix, Unify
 
 

@@ -16,7 +16,7 @@ from tests.support.gluster.volfiles import volume
 from tests.support.rules import BLAME_PAIR
 from tests.support.scenarios.file_clock import advance_file_clock
 from tests.support.sharing.client_processes import client_process
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.testing.in_place import write_in_place
 
 DISKS = ("red", "blue", "black", "white", "names")

@@ -21,7 +21,7 @@ from tests.support.forked.process import start_python
 from tests.support.sharing.specs import on_recommended
 from tests.support.sharing.specs import spec as spec
 from tests.support.waiting import HANG_SECONDS
-from volgraph import reloading
+from volgraph.reloading import reloadable
 from volgraph.sharing import owners, successor
 
 pytestmark = pytest.mark.anyio
@@ -147,7 +147,7 @@ def test_owner_on_a_stopped_loop_refuses_its_thread_until_it_is_closed(spec):
 
 
 async def test_reload_keeps_its_bricks_from_another_volume_of_the_process(spec, monkeypatch):
-    start, original = reloading.Generation.start, Path(spec).read_text()
+    start, original = reloadable.Generation.start, Path(spec).read_text()
 
     async def claim_and_start(*args, **kwargs):
         with fails_with(errno.EBUSY):
@@ -155,7 +155,7 @@ async def test_reload_keeps_its_bricks_from_another_volume_of_the_process(spec, 
         await start(*args, **kwargs)
 
     async with volgraph.open(spec, reloadable=True) as vol:
-        monkeypatch.setattr(reloading.Generation, "start", claim_and_start)
+        monkeypatch.setattr(reloadable.Generation, "start", claim_and_start)
         Path(spec).write_text(original.replace("  subvolumes", "  option read-subvolume b\n  subvolumes"))
         await vol.reconfigure(spec)
         assert vol.graph.top.read_subvolume == "b"

@@ -84,7 +84,7 @@ def test_calls_and_open_files_survive_owner_change(spec: str, killed: bool) -> N
 
 
 NO_BACKGROUND_HEAL = """
-from volgraph.translators.cluster.afr.default.heal.daemon import HealDaemon
+from volgraph.translators.cluster.afr.blame.heal.daemon import HealDaemon
 HealDaemon.wake = lambda self: None
 """
 

@@ -28,10 +28,10 @@ from volgraph.translators.cluster.afr.conversion import Converter
 from volgraph.translators.cluster.afr.mirror import superblock
 from volgraph.translators.cluster.afr.strict.holds import DIRTY_KEY
 from volgraph.translators.cluster.afr.strict.sweep import Sweeper
-from volgraph.translators.common.parking import RECORD_KEY
 from volgraph.translators.storage.memory import MemoryStore
 from volgraph.translators.storage.posix.fops import xattr_ops
-from volgraph.translators.storage.strict_mode import MODE_KEY, Mode
+from volgraph.translators.storage.strict.mode import MODE_KEY, Mode
+from volgraph.translators.storage.strict.parking import RECORD_KEY
 
 (TIEBREAK_KEY,) = superblock.keys("mirror", ["tiebreak"])
 

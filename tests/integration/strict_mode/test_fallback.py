@@ -17,7 +17,7 @@ from volgraph.testing import SimNetwork, simulated
 from volgraph.translators import Afr, Memory, Server, Trace, Unify
 from volgraph.translators.cluster.afr.mirror.mode import Reason
 from volgraph.translators.storage.memory import MemoryStore
-from volgraph.translators.storage.strict_mode import MODE_KEY
+from volgraph.translators.storage.strict.mode import MODE_KEY
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 

@@ -13,7 +13,7 @@ from volgraph.graph import ROOT_GFID
 from volgraph.testing import run
 from volgraph.testing.in_place import write_in_place
 from volgraph.translators.cluster.afr.mirror.membership.generations import STRICT_PAUSE_SECONDS
-from volgraph.translators.storage.recent import CHECKPOINT_SECONDS, WHOLE_WORD, WORDS
+from volgraph.translators.storage.strict.marks import CHECKPOINT_SECONDS, WHOLE_WORD, WORDS
 
 pair_and_three = pytest.mark.parametrize("names", ["ab", "abc"])
 

@@ -15,7 +15,7 @@ from volgraph.graph.status.diagnosis import diagnose
 from volgraph.testing import FaultInjector, simulated
 from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Cipher, DelayGen, Locks, Memory, Shard, Trace, WriteBehind
-from volgraph.translators.storage.strict_mode import MODE_KEY, BrickKind
+from volgraph.translators.storage.strict.mode import MODE_KEY, BrickKind
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 

@@ -11,9 +11,9 @@ from tests.support.cluster.name_limits import limited_volume
 from tests.support.cluster.strict_healing import populate
 from volgraph.graph import ROOT_LOC, XattropKind
 from volgraph.testing import OK, failing
-from volgraph.translators.common.parking import Request
-from volgraph.translators.common.terms import DIRTY_KEY
 from volgraph.translators.storage.memory import MemoryStore
+from volgraph.translators.storage.strict.parking import Request
+from volgraph.translators.storage.strict.terms import DIRTY_KEY
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 

@@ -290,7 +290,7 @@ def test_lack_of_time_is_reported_and_suggests_nothing():
 AUDITED = """
 import json, sys
 sys.modules.update(dict.fromkeys(["hypothesis", "pytest", "obstore"]))  # obstore's sockets would raise no audit event
-from volgraph.command import main
+from volgraph.cli.main import main
 
 def audit(event, args):
     is_file_access = event == "open" or event.startswith(("os.", "sqlite3."))

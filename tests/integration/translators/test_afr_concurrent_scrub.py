@@ -12,8 +12,8 @@ from tests.support.stack_matrix import Stack
 from tests.support.waiting import until
 from volgraph.graph import State, Translator
 from volgraph.translators import Memory
-from volgraph.translators.cluster.afr.default.heal import sweep
-from volgraph.translators.cluster.afr.default.heal.scrub import COMPARISONS_MAX
+from volgraph.translators.cluster.afr.blame.heal import sweep
+from volgraph.translators.cluster.afr.blame.heal.scrub import COMPARISONS_MAX
 from volgraph.translators.cluster.afr.mirror.heal.history import ScrubCursor
 
 

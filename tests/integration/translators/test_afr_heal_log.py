@@ -14,9 +14,9 @@ from tests.support.waiting import until
 from volgraph.graph import Loc
 from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Client, Posix, Server
-from volgraph.translators.cluster.afr.default.heal import batch
-from volgraph.translators.cluster.afr.default.heal.entry import RULE_TEXTS
-from volgraph.translators.cluster.afr.default.reconcile.entry import Rule
+from volgraph.translators.cluster.afr.blame.heal import batch
+from volgraph.translators.cluster.afr.blame.heal.entry import RULE_TEXTS
+from volgraph.translators.cluster.afr.blame.reconcile.entry import Rule
 from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
 
 pytestmark = pytest.mark.anyio

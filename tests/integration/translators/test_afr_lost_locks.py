@@ -7,7 +7,7 @@ import pytest
 
 import volgraph
 from tests.support.rules import blame_mirror
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.graph import ChildDown, ChildUp, EntryLockCommand, Translator
 from volgraph.translators import Posix, Unify
 

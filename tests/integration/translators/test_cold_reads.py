@@ -14,8 +14,8 @@ from tests.support.simulation.steady import python_calls
 from volgraph.graph import Call, Gfid, Loc, XattropKind
 from volgraph.testing import simulated
 from volgraph.translators import Afr, Cipher, Memory, Posix, Trash
-from volgraph.translators.common.parking import RECORD_KEY
-from volgraph.translators.common.terms import Record
+from volgraph.translators.storage.strict.parking import RECORD_KEY
+from volgraph.translators.storage.strict.terms import Record
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 

@@ -23,9 +23,9 @@ from volgraph.testing import OK, short
 from volgraph.testing.in_place import write_in_place
 from volgraph.translators.cluster.afr.strict import batches
 from volgraph.translators.cluster.afr.strict.batches import BATCH_SECONDS, FILES_MIN, Batch
-from volgraph.translators.common.parking import Request
 from volgraph.translators.storage import base
 from volgraph.translators.storage.memory import MemoryStore
+from volgraph.translators.storage.strict.parking import Request
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 

@@ -26,7 +26,7 @@ from volgraph.translators import Afr, Cipher, Memory
 from volgraph.translators.base import BlockTransform, Files
 from volgraph.translators.cluster.afr.strict.holds import DIRTY_KEY, ONE
 from volgraph.translators.common.encryption import Key
-from volgraph.translators.common.parking import RECORD_KEY
+from volgraph.translators.storage.strict.parking import RECORD_KEY
 
 KEY = Key(b"\x11" * 32)
 LARGE = random.Random(1).randbytes(600_000)

@@ -19,7 +19,7 @@ from tests.support.waiting import until, wait_until
 from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Posix
 from volgraph.translators.cluster.afr.strict.rules import Record
-from volgraph.translators.common.parking import RECORD_KEY
+from volgraph.translators.storage.strict.parking import RECORD_KEY
 
 SPEC = "strict.vol"
 

@@ -13,7 +13,7 @@ from tests.support.commands import command, shell
 from tests.support.gluster.real_gluster import free_port
 from tests.support.releases.checkouts import CURRENT, FIRST, THIRD, since
 from tests.support.releases.volumes import assert_clean, first_and_last, session, succeed, writes
-from volgraph.command import _parse
+from volgraph.cli.main import _parse
 
 # --- specs from init --------------------------------------------------------------------------------------------------
 

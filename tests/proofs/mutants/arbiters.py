@@ -7,7 +7,7 @@ from unittest import mock
 
 from tests.proofs.mutants.clients import mirror_clients
 from tests.proofs.mutants.detectors import Mutant, by_scenario, fails, require
-from volgraph.translators.cluster.afr.default.heal import replica_count
+from volgraph.translators.cluster.afr.blame.heal import replica_count
 from volgraph.translators.cluster.afr.mirror import quorum
 from volgraph.translators.cluster.afr.mirror.changelog import Kind
 from volgraph.translators.cluster.afr.mirror.quorum import Copy

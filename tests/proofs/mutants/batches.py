@@ -28,7 +28,7 @@ from volgraph.translators.cluster.afr.strict import batches, rules, screening
 from volgraph.translators.cluster.afr.strict.batches import Batch
 from volgraph.translators.cluster.afr.strict.rules import Action
 from volgraph.translators.cluster.afr.strict.screening import Screening
-from volgraph.translators.common.parking import RECORD_KEY
+from volgraph.translators.storage.strict.parking import RECORD_KEY
 
 # --- scenarios --------------------------------------------------------------------------------------------------------
 

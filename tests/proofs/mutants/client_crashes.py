@@ -7,8 +7,8 @@ from unittest import mock
 from tests.proofs.mutants.clients import mirror_clients
 from tests.proofs.mutants.detectors import Mutant, by_scenario, require
 from volgraph.graph import ROOT_GFID, Call
-from volgraph.translators.cluster.afr.default.heal.repairs import CallerRepairs
-from volgraph.translators.cluster.afr.default.txn.transaction import Transaction
+from volgraph.translators.cluster.afr.blame.heal.repairs import CallerRepairs
+from volgraph.translators.cluster.afr.blame.txn.transaction import Transaction
 from volgraph.translators.cluster.afr.mirror.changelog import Kind, packed
 
 

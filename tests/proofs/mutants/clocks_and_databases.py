@@ -13,9 +13,9 @@ from tests.support.simulation.clock_scenarios import seconds_measured_across_sus
 from tests.support.simulation.database_scenarios import VERSIONS, contents, diverged_database
 from volgraph.graph import ROOT_GFID, Call, Loc
 from volgraph.graph.runtime import seams
-from volgraph.translators.cluster.afr.default.heal import entry, inode
-from volgraph.translators.cluster.afr.default.read import lookup
-from volgraph.translators.cluster.afr.default.reconcile import databases
+from volgraph.translators.cluster.afr.blame.heal import entry, inode
+from volgraph.translators.cluster.afr.blame.read import lookup
+from volgraph.translators.cluster.afr.blame.reconcile import databases
 from volgraph.translators.cluster.afr.mirror.replica_set import ReadChoice, ReplicaSet
 
 

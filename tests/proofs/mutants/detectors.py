@@ -17,8 +17,8 @@ from volgraph.testing.sweeps.harness import Replicate
 from volgraph.testing.sweeps.invariants import MEANINGS
 from volgraph.testing.sweeps.operations import Operation
 from volgraph.testing.sweeps.sweep import SweepReport, sweep, sweep_heal
-from volgraph.translators.cluster.afr.default import journal
-from volgraph.translators.cluster.afr.default.txn.transaction import Transaction
+from volgraph.translators.cluster.afr.blame import journal
+from volgraph.translators.cluster.afr.blame.txn.transaction import Transaction
 
 type Detector = Callable[[], str]
 """Returns the violation, starting with the invariant's name, or "" if there is none."""

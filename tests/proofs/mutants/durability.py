@@ -12,13 +12,13 @@ from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Loc
 from volgraph.testing.runtime.network import simulated
 from volgraph.testing.sweeps.operations import WRITEV
-from volgraph.translators.cluster.afr.default import rules
-from volgraph.translators.cluster.afr.default.heal import context
-from volgraph.translators.cluster.afr.default.heal import data as healing_contents
-from volgraph.translators.cluster.afr.default.heal.context import HealContext
-from volgraph.translators.cluster.afr.default.txn.eager_lock import OpenTransactions
-from volgraph.translators.cluster.afr.default.txn.inode_write import DataWriter
-from volgraph.translators.cluster.afr.default.txn.transaction import Transaction
+from volgraph.translators.cluster.afr.blame import rules
+from volgraph.translators.cluster.afr.blame.heal import context
+from volgraph.translators.cluster.afr.blame.heal import data as healing_contents
+from volgraph.translators.cluster.afr.blame.heal.context import HealContext
+from volgraph.translators.cluster.afr.blame.txn.eager_lock import OpenTransactions
+from volgraph.translators.cluster.afr.blame.txn.inode_write import DataWriter
+from volgraph.translators.cluster.afr.blame.txn.transaction import Transaction
 from volgraph.translators.cluster.afr.mirror.changelog import Kind
 from volgraph.translators.cluster.afr.mirror.membership.monitor import MembershipMonitor
 from volgraph.translators.cluster.afr.mirror.quorum import Quorum

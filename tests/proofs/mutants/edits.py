@@ -9,8 +9,8 @@ from tests.proofs.mutants.clients import MirrorClient, mirror_clients
 from tests.proofs.mutants.detectors import Mutant, by_scenario, require
 from tests.support.simulation.clock_scenarios import mtime_shift_by_scrub
 from volgraph.graph import Call, Fd, Loc, NewAttributes
-from volgraph.translators.cluster.afr.default.heal import sources as inode
-from volgraph.translators.cluster.afr.default.heal.run import MANY, EditLimit
+from volgraph.translators.cluster.afr.blame.heal import sources as inode
+from volgraph.translators.cluster.afr.blame.heal.run import MANY, EditLimit
 
 
 async def edit_on_brick(one: MirrorClient, child: int, fd: Fd, data: bytes) -> None:

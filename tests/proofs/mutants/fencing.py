@@ -13,7 +13,7 @@ from tests.support.simulation import silence
 from volgraph.graph import Answers, Call, Flock, LockCommand, LockType
 from volgraph.testing.sweeps.operations import WRITE_AND_LEAVE, WRITEV
 from volgraph.testing.sweeps.sweep import LATE_TOO
-from volgraph.translators.cluster.afr.default.txn.transaction import Transaction
+from volgraph.translators.cluster.afr.blame.txn.transaction import Transaction
 from volgraph.translators.cluster.afr.mirror.fencing import Fencing
 from volgraph.translators.cluster.afr.mirror.lock_types import Lock
 from volgraph.translators.cluster.afr.mirror.locks.posix import ApplicationLocks

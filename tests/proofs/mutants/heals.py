@@ -15,10 +15,10 @@ from tests.support.rules import blame_mirror
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Graph, Loc, NewAttributes, State
 from volgraph.testing.runtime.network import simulated
 from volgraph.testing.sweeps.injection import OK, FaultInjector, failing, short
-from volgraph.translators.cluster.afr.default import reconfigure, rules
-from volgraph.translators.cluster.afr.default.heal import batch, context, entry
-from volgraph.translators.cluster.afr.default.heal.context import HealContext
-from volgraph.translators.cluster.afr.default.inspection import look
+from volgraph.translators.cluster.afr.blame import reconfigure, rules
+from volgraph.translators.cluster.afr.blame.heal import batch, context, entry
+from volgraph.translators.cluster.afr.blame.heal.context import HealContext
+from volgraph.translators.cluster.afr.blame.inspection import look
 from volgraph.translators.cluster.afr.mirror import scan
 from volgraph.translators.cluster.afr.mirror.changelog import Changelog, Kind, clear
 from volgraph.translators.cluster.afr.mirror.membership.resync import ResyncMarkers

@@ -16,9 +16,9 @@ from volgraph.graph import Call, Event, Fd, Flock, Gfid, Graph, Loc, LockCommand
 from volgraph.testing.runtime.network import simulated
 from volgraph.testing.simulation.plan import brick
 from volgraph.testing.sweeps.injection import REQUEST_LOST, FaultInjector, failing
-from volgraph.translators.cluster.afr.default.txn.dir_write import EntryClaim
-from volgraph.translators.cluster.afr.default.txn.eager_lock import OpenTransaction, OpenTransactions
-from volgraph.translators.cluster.afr.default.txn.transaction import Transaction
+from volgraph.translators.cluster.afr.blame.txn.dir_write import EntryClaim
+from volgraph.translators.cluster.afr.blame.txn.eager_lock import OpenTransaction, OpenTransactions
+from volgraph.translators.cluster.afr.blame.txn.transaction import Transaction
 from volgraph.translators.cluster.afr.mirror.assembly import Assembly
 from volgraph.translators.cluster.afr.mirror.lock_types import EntryLock
 from volgraph.translators.cluster.afr.mirror.locks.posix import ApplicationLocks

@@ -5,12 +5,12 @@ from unittest import mock
 
 from tests.proofs.mutants.detectors import Mutant, by_scenario, fails, require
 from tests.support.cluster.lost_syncs import LARGE, append_and_idle, open_file
-from volgraph.translators.cluster.afr.default.txn import dir_write
+from volgraph.translators.cluster.afr.blame.txn import dir_write
 from volgraph.translators.cluster.afr.mirror.unsynced import UnsyncedWrites
 from volgraph.translators.cluster.afr.strict import rules, transaction
 from volgraph.translators.protocol.client import unsynced
 from volgraph.translators.protocol.client.unsynced import UnsyncedFiles
-from volgraph.translators.storage.failed_syncs import FailedSyncs
+from volgraph.translators.storage.strict.failed_syncs import FailedSyncs
 
 
 async def writeback_fails_on_one_replica(strict: bool) -> None:

@@ -20,12 +20,12 @@ from volgraph.graph import ROOT_GFID, Call, Fd, Loc
 from volgraph.graph.xdata import CONTENTS_KEY
 from volgraph.testing.in_place import write_in_place
 from volgraph.translators.cluster.afr.mirror.membership import generations, monitor
-from volgraph.translators.storage import recent
 from volgraph.translators.storage.memory import Memory, MemoryStore
 from volgraph.translators.storage.posix.disk import lockfile
-from volgraph.translators.storage.posix.disk.recent import DiskRecentChanges
+from volgraph.translators.storage.posix.disk.marks import DiskRecentChanges
 from volgraph.translators.storage.posix.fops.durability import Durability
-from volgraph.translators.storage.recent import RecentChanges
+from volgraph.translators.storage.strict import marks
+from volgraph.translators.storage.strict.marks import RecentChanges
 
 # --- one brick that loses power ---------------------------------------------------------------------------------------
 
@@ -204,7 +204,7 @@ MARKS = (
     Mutant(
         "M4",
         "a checkpoint unmarks a dirty copy",
-        wrapping(recent, "_marks_of", lambda real, gfids: {}),
+        wrapping(marks, "_marks_of", lambda real, gfids: {}),
         by_scenario(writes_under_an_eager_lock),
     ),
     Mutant(

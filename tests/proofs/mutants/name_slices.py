@@ -12,9 +12,9 @@ from volgraph.translators.base import Files
 from volgraph.translators.cluster.afr.strict import name_slices, rules
 from volgraph.translators.cluster.afr.strict.holds import Hold
 from volgraph.translators.cluster.afr.strict.name_slices import NameSlices
-from volgraph.translators.common.terms import DIRTY_KEY
-from volgraph.translators.common.watches import Names
-from volgraph.translators.storage.watches import NameWatches
+from volgraph.translators.storage.strict.terms import DIRTY_KEY
+from volgraph.translators.storage.strict.watch_table import NameWatches
+from volgraph.translators.storage.strict.watches import Names
 
 
 @asynccontextmanager

@@ -18,16 +18,16 @@ from volgraph.graph.xdata import OUT_OF_BAND
 from volgraph.testing.runtime.network import simulated
 from volgraph.testing.sweeps.injection import Fate, FateKind
 from volgraph.translators.cluster.afr import Afr
-from volgraph.translators.cluster.afr.default.fops import DefaultFops
-from volgraph.translators.cluster.afr.default.heal import compare as comparing
-from volgraph.translators.cluster.afr.default.heal import data as healing_contents
-from volgraph.translators.cluster.afr.default.heal import entry as entry_heal
-from volgraph.translators.cluster.afr.default.heal.context import HealContext
-from volgraph.translators.cluster.afr.default.heal.entry_actions import EntryActions
-from volgraph.translators.cluster.afr.default.read.readdir import JoinedListing
-from volgraph.translators.cluster.afr.default.reconcile import entry as judge
-from volgraph.translators.cluster.afr.default.txn import transaction
-from volgraph.translators.cluster.afr.default.txn.dir_write import NameChange
+from volgraph.translators.cluster.afr.blame.fops import DefaultFops
+from volgraph.translators.cluster.afr.blame.heal import compare as comparing
+from volgraph.translators.cluster.afr.blame.heal import data as healing_contents
+from volgraph.translators.cluster.afr.blame.heal import entry as entry_heal
+from volgraph.translators.cluster.afr.blame.heal.context import HealContext
+from volgraph.translators.cluster.afr.blame.heal.entry_actions import EntryActions
+from volgraph.translators.cluster.afr.blame.read.readdir import JoinedListing
+from volgraph.translators.cluster.afr.blame.reconcile import entry as judge
+from volgraph.translators.cluster.afr.blame.txn import transaction
+from volgraph.translators.cluster.afr.blame.txn.dir_write import NameChange
 from volgraph.translators.cluster.afr.mirror.listing import PARKED_PREFIX
 from volgraph.translators.cluster.afr.mirror.membership import generations, monitor
 from volgraph.translators.cluster.afr.mirror.membership.generations import Generations
@@ -256,7 +256,7 @@ def prefix_is_conflict() -> AbstractContextManager[object]:
         found = await compare(*arguments)
         return found if found.alike else comparing.Comparison(found.groups, frozenset())
 
-    return mock.patch("volgraph.translators.cluster.afr.default.heal.sources.compare_bytes", compared)
+    return mock.patch("volgraph.translators.cluster.afr.blame.heal.sources.compare_bytes", compared)
 
 
 async def older_prefix_on_one_replica() -> None:
@@ -272,9 +272,7 @@ async def older_prefix_on_one_replica() -> None:
 
 
 def newer_prefix_is_overwritten() -> AbstractContextManager[object]:
-    return mock.patch(
-        "volgraph.translators.cluster.afr.default.heal.sources.newer_and_shorter", return_value=frozenset()
-    )
+    return mock.patch("volgraph.translators.cluster.afr.blame.heal.sources.newer_and_shorter", return_value=frozenset())
 
 
 async def truncated_file_and_older_backup() -> None:

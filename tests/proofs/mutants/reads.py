@@ -13,11 +13,11 @@ from tests.proofs.mutants.detectors import Mutant, by_scenario, fails, require, 
 from volgraph.graph import ROOT_GFID, Acknowledged, Call, Entries, Fd, Gfid, Loc, Renamed, Translator, fail
 from volgraph.testing.sweeps.injection import failing
 from volgraph.translators.cluster.afr import Afr
-from volgraph.translators.cluster.afr.default import inspection
-from volgraph.translators.cluster.afr.default.fops import DefaultFops
-from volgraph.translators.cluster.afr.default.read import inode_read, lookup
-from volgraph.translators.cluster.afr.default.read.readdir import JoinedListing
-from volgraph.translators.cluster.afr.default.reconcile.entry import DirEntry, Judging, Selection
+from volgraph.translators.cluster.afr.blame import inspection
+from volgraph.translators.cluster.afr.blame.fops import DefaultFops
+from volgraph.translators.cluster.afr.blame.read import inode_read, lookup
+from volgraph.translators.cluster.afr.blame.read.readdir import JoinedListing
+from volgraph.translators.cluster.afr.blame.reconcile.entry import DirEntry, Judging, Selection
 from volgraph.translators.cluster.afr.mirror import quorum
 from volgraph.translators.cluster.afr.mirror import replicas as suspects
 from volgraph.translators.cluster.afr.mirror.changelog import Kind, packed

@@ -9,8 +9,8 @@ from tests.proofs.mutants.clients import mirror_clients
 from tests.proofs.mutants.detectors import Mutant, by_scenario, fails, require
 from volgraph.graph import Flock, LockCommand
 from volgraph.testing import failing
-from volgraph.translators.cluster.afr.default.reconcile.entry import DirEntry
-from volgraph.translators.cluster.afr.default.txn.transaction import Transaction
+from volgraph.translators.cluster.afr.blame.reconcile.entry import DirEntry
+from volgraph.translators.cluster.afr.blame.txn.transaction import Transaction
 from volgraph.translators.cluster.afr.mirror.locks.forwarded import CallerLocks
 
 

@@ -24,10 +24,10 @@ from volgraph.translators.cluster.afr.strict import block_slices, conflict_recor
 from volgraph.translators.cluster.afr.strict.block_slices import BlockSlices, Slice
 from volgraph.translators.cluster.afr.strict.conflict_record import Recorded
 from volgraph.translators.cluster.afr.strict.copying import Copier
-from volgraph.translators.common.watches import Ranges, changes_in, with_changes
 from volgraph.translators.storage.memory import PAGE
 from volgraph.translators.storage.memory.node import MemoryNode
-from volgraph.translators.storage.watches import WatchTable
+from volgraph.translators.storage.strict.watch_table import WatchTable
+from volgraph.translators.storage.strict.watches import Ranges, changes_in, with_changes
 from volgraph.volume import Volume
 
 BLOCKS = 8

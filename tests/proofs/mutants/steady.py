@@ -24,8 +24,8 @@ from volgraph.translators.cluster.afr.strict.holds import DIRTY_KEY, ONE
 from volgraph.translators.cluster.afr.strict.reads import Reader
 from volgraph.translators.cluster.afr.strict.recovery import Hints
 from volgraph.translators.cluster.afr.strict.steady import SteadyReader
-from volgraph.translators.common.parking import RECORD_KEY
-from volgraph.translators.common.terms import Intent, Record, Term
+from volgraph.translators.storage.strict.parking import RECORD_KEY
+from volgraph.translators.storage.strict.terms import Intent, Record, Term
 
 PATH = "/y/d/file"
 

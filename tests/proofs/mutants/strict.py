@@ -22,7 +22,7 @@ from volgraph.translators.cluster.afr.strict.recovery import Hints, Recovery
 from volgraph.translators.cluster.afr.strict.rules import Action
 from volgraph.translators.cluster.afr.strict.sweep import Sweeper
 from volgraph.translators.cluster.afr.strict.transaction import Sent
-from volgraph.translators.common.parking import CopyState, Request
+from volgraph.translators.storage.strict.parking import CopyState, Request
 
 
 def wrapping(owner, name, wrapper):

@@ -27,13 +27,13 @@ from volgraph.translators.cluster.afr.strict.listings import Lister
 from volgraph.translators.cluster.afr.strict.lookups import NameReader
 from volgraph.translators.cluster.afr.strict.reads import Reader
 from volgraph.translators.cluster.afr.strict.rules import Copy
-from volgraph.translators.common import terms
-from volgraph.translators.common.parking import RECORD_KEY, Request
-from volgraph.translators.common.terms import DIRTY_KEY, Intent, Record, Stored, Term, pack_conditions
 from volgraph.translators.protocol.client import xdata
 from volgraph.translators.storage.memory.node import MemoryNode
 from volgraph.translators.storage.posix.fops import entry_ops as posix_entry_ops
 from volgraph.translators.storage.posix.fops.context import ObjectResolver
+from volgraph.translators.storage.strict import terms
+from volgraph.translators.storage.strict.parking import RECORD_KEY, Request
+from volgraph.translators.storage.strict.terms import DIRTY_KEY, Intent, Record, Stored, Term, pack_conditions
 
 INTERNAL = Call(pid=-6)
 DIRTY = bytes([0, 0, 0, 1]) + bytes(8)

@@ -17,9 +17,9 @@ from volgraph.testing.runtime.network import simulated
 from volgraph.testing.sweeps.injection import failing
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr import afr as afr_module
-from volgraph.translators.cluster.afr.default.heal import resync, sources, sweep
-from volgraph.translators.cluster.afr.default.heal.context import HealContext
-from volgraph.translators.cluster.afr.default.reconfigure import blame_everything
+from volgraph.translators.cluster.afr.blame.heal import resync, sources, sweep
+from volgraph.translators.cluster.afr.blame.heal.context import HealContext
+from volgraph.translators.cluster.afr.blame.reconfigure import blame_everything
 from volgraph.translators.cluster.afr.mirror.membership.resync import _trust
 from volgraph.translators.cluster.afr.mirror.replicas import SuspectReplicas
 from volgraph.translators.cluster.unify import Unify, under_afr

@@ -24,11 +24,11 @@ from tests.proofs.operations_attributes import SETATTR
 from volgraph.graph import ROOT_GFID
 from volgraph.testing.sweeps.injection import OK, REPLY_LOST, REQUEST_LOST, Phase, failing
 from volgraph.testing.sweeps.operations import APPEND, CREATE, MKDIR, WRITEV
-from volgraph.translators.cluster.afr.default import rules as verdict
-from volgraph.translators.cluster.afr.default.txn import change as change_module
-from volgraph.translators.cluster.afr.default.txn.change import Change
-from volgraph.translators.cluster.afr.default.txn.participants import Participants
-from volgraph.translators.cluster.afr.default.txn.transaction import Transaction
+from volgraph.translators.cluster.afr.blame import rules as verdict
+from volgraph.translators.cluster.afr.blame.txn import change as change_module
+from volgraph.translators.cluster.afr.blame.txn.change import Change
+from volgraph.translators.cluster.afr.blame.txn.participants import Participants
+from volgraph.translators.cluster.afr.blame.txn.transaction import Transaction
 from volgraph.translators.cluster.afr.mirror.changelog import Keys, Kind, Update, packed
 from volgraph.translators.cluster.afr.mirror.quorum import Quorum
 

@@ -14,10 +14,10 @@ from tests.proofs.mutants.detectors import Detector, Mutant
 from tests.support.simulation import removal_scenarios
 from tests.support.simulation import tiered_scenarios as scenarios
 from volgraph.graph import Fd, Outcome, Translator
-from volgraph.translators.cluster.afr.default import fops, journal, reconfigure, rules, tombstones
-from volgraph.translators.cluster.afr.default.heal import data, resync
-from volgraph.translators.cluster.afr.default.read import lookup
-from volgraph.translators.cluster.afr.default.txn import dir_write, inode_write, transaction
+from volgraph.translators.cluster.afr.blame import fops, journal, reconfigure, rules, tombstones
+from volgraph.translators.cluster.afr.blame.heal import data, resync
+from volgraph.translators.cluster.afr.blame.read import lookup
+from volgraph.translators.cluster.afr.blame.txn import dir_write, inode_write, transaction
 from volgraph.translators.cluster.afr.mirror.assembly import Assembly
 from volgraph.translators.cluster.afr.mirror.replicas import SuspectReplicas
 from volgraph.translators.cluster.afr.mirror.scan import JoinedIndices

@@ -27,8 +27,8 @@ from volgraph.testing.crash.model import Log
 from volgraph.testing.crash.recorder import RecordingDisk, recording
 from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Memory, Posix
-from volgraph.translators.common.parking import CopyState
 from volgraph.translators.storage.posix.disk.recovery import sweep
+from volgraph.translators.storage.strict.parking import CopyState
 
 INSPECT = Call(pid=-1, xdata={"list-xattr": 1, STRICT_KEY: 0, CONTENT_KEY: 1 << 20})
 PATHS = [f"/{directory}/{name}" for directory in "xyz" for name in "123"]

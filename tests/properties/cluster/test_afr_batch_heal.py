@@ -27,8 +27,8 @@ from tests.support.cluster.lock_clients import in_virtual_time
 from volgraph.graph import ROOT_GFID, Call, Fd, Flock, Loc, LockCommand, NewAttributes, fail
 from volgraph.graph.runtime.seams import Clock
 from volgraph.graph.xdata import OUT_OF_BAND
-from volgraph.translators.cluster.afr.default.heal import data as unbroken
-from volgraph.translators.cluster.afr.default.heal import sweep
+from volgraph.translators.cluster.afr.blame.heal import data as unbroken
+from volgraph.translators.cluster.afr.blame.heal import sweep
 from volgraph.translators.cluster.afr.mirror.changelog import Kind
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]

@@ -11,9 +11,9 @@ from tests.support.cluster.distant import ROUND_TRIP, distant_mirror, elapsed, s
 from volgraph.graph import fail
 from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Memory
-from volgraph.translators.cluster.afr.default.heal import data, entry
-from volgraph.translators.cluster.afr.default.heal.batch import BYTES_MAX
-from volgraph.translators.cluster.afr.default.heal.scheduler import COPYING_BYTES
+from volgraph.translators.cluster.afr.blame.heal import data, entry
+from volgraph.translators.cluster.afr.blame.heal.batch import BYTES_MAX
+from volgraph.translators.cluster.afr.blame.heal.scheduler import COPYING_BYTES
 
 MIB = 1 << 20
 MEDIUM = b"m" * (BYTES_MAX + 1)

@@ -16,8 +16,8 @@ from tests.support.cases import nightly_except
 from tests.support.cluster.distant import distant_mirror, simulate
 from volgraph import testing
 from volgraph.translators import Memory
-from volgraph.translators.cluster.afr.default.heal import entry
-from volgraph.translators.cluster.afr.default.heal.batch import BYTES_MAX
+from volgraph.translators.cluster.afr.blame.heal import entry
+from volgraph.translators.cluster.afr.blame.heal.batch import BYTES_MAX
 
 SOAK_SEEDS = range(*map(int, os.environ.get("HEAL_SEEDS", "4:200").split(":")))
 OPERATIONS = {"mkdir": 5, "create": 4, "link": 6, "move": 3, "move_dir": 1, "overwrite": 1, "replace": 1, "unlink": 1}

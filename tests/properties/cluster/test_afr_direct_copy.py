@@ -25,8 +25,8 @@ from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.xdata import BATCH_FSYNC_KEY, XATTR_BARRIER_KEY
 from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Posix
-from volgraph.translators.cluster.afr.default.heal import batch
-from volgraph.translators.cluster.afr.default.heal.batch import DirectCopy
+from volgraph.translators.cluster.afr.blame.heal import batch
+from volgraph.translators.cluster.afr.blame.heal.batch import DirectCopy
 from volgraph.translators.storage.posix.direct_copy import PosixCopySession
 
 pytestmark = pytest.mark.anyio

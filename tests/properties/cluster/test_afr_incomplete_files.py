@@ -21,9 +21,9 @@ from volgraph.graph import ROOT_GFID, Buffer, Call, Fd, Graph, Loc, NewAttribute
 from volgraph.graph.runtime.seams import Pool
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.xdata import OUT_OF_BAND
-from volgraph.translators.cluster.afr.default.heal import batch
-from volgraph.translators.cluster.afr.default.heal import data as contents
-from volgraph.translators.cluster.afr.default.heal.context import HealContext
+from volgraph.translators.cluster.afr.blame.heal import batch
+from volgraph.translators.cluster.afr.blame.heal import data as contents
+from volgraph.translators.cluster.afr.blame.heal.context import HealContext
 from volgraph.translators.cluster.afr.mirror.changelog import COUNTERS
 from volgraph.translators.cluster.afr.mirror.policy import Policy
 from volgraph.translators.cluster.afr.mirror.report import NOWHERE_WHOLE

@@ -15,7 +15,7 @@ from tests.support.cluster.bench import Bench, afr_of, heal_and_check
 from tests.support.cluster.identity_bench import blank_stores, mirror_of_stores
 from tests.support.storage.memory_stores import copied
 from volgraph.graph import NewAttributes, fail
-from volgraph.translators.cluster.afr.default.heal import batch, data
+from volgraph.translators.cluster.afr.blame.heal import batch, data
 from volgraph.translators.storage.memory import MemoryStore
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]

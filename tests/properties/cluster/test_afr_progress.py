@@ -11,7 +11,7 @@ from tests.support.cluster import bench as benches
 from tests.support.cluster.bench import ReplyGate, afr_of
 from tests.support.cluster.identity_bench import blank_stores, identity, mirror_of_stores
 from volgraph.graph import ChildChanged
-from volgraph.translators.cluster.afr.default.txn import eager_lock
+from volgraph.translators.cluster.afr.blame.txn import eager_lock
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time, pytest.mark.both_loops]
 

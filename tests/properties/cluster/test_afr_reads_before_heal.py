@@ -32,7 +32,7 @@ from volgraph.testing.in_place import write_in_place
 from volgraph.testing.runtime.loop import run
 from volgraph.testing.runtime.network import simulated
 from volgraph.translators.cluster.afr import Afr
-from volgraph.translators.cluster.afr.default.read import lookup
+from volgraph.translators.cluster.afr.blame.read import lookup
 from volgraph.translators.common.cluster import is_conflict_copy
 from volgraph.translators.storage.memory import Memory
 

@@ -20,9 +20,9 @@ from volgraph.translators import Client, Memory, Server
 from volgraph.translators.cluster.afr.mirror import superblock
 from volgraph.translators.cluster.afr.mirror.locks.held import HeldLocks, LockedBrick
 from volgraph.translators.cluster.afr.strict.rules import Record
-from volgraph.translators.common.parking import RECORD_KEY
 from volgraph.translators.storage.memory import MemoryStore
-from volgraph.translators.storage.strict_mode import ModeMarker
+from volgraph.translators.storage.strict.mode import ModeMarker
+from volgraph.translators.storage.strict.parking import RECORD_KEY
 
 FIRST = "first"
 """The host of the command that stalls."""

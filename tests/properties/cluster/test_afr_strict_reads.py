@@ -13,7 +13,7 @@ import pytest
 from tests.support.cluster.bench import Bench, ReplyGate, clients, lock_count, mirror
 from volgraph.graph import ROOT_GFID, Fd, Iatt, Loc, fail
 from volgraph.graph.errors import ReplicasDiffer
-from volgraph.translators.cluster.afr.default.read import inode_read
+from volgraph.translators.cluster.afr.blame.read import inode_read
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 

@@ -15,7 +15,7 @@ from tests.support.rules import blame_plan
 from volgraph import testing
 from volgraph.graph import fail
 from volgraph.testing import brick
-from volgraph.translators.cluster.afr.default.heal import survey
+from volgraph.translators.cluster.afr.blame.heal import survey
 from volgraph.translators.cluster.afr.mirror.changelog import Kind, flag
 
 OLD = [f"old{number}" for number in range(6)]

@@ -10,7 +10,7 @@ from tests.support.cases import nightly_except
 from tests.support.cluster.strict_healing import new_stores, strict_volume
 from volgraph.testing import OK, REPLY_LOST, REQUEST_LOST, failing, run, short
 from volgraph.testing.in_place import write_in_place
-from volgraph.translators.common.parking import RECEIPT_KEY
+from volgraph.translators.storage.strict.parking import RECEIPT_KEY
 
 FILES = {"/d/f": b"old", "/d/g": b"linked", "/d/h": b"replaced"}
 

@@ -10,7 +10,7 @@ from tests.support.cluster.replacing_renames import SOURCES, TARGET, read_after_
 from tests.support.cluster.unify_bench import FaultPlan, FaultyBrick, error_of, placement_violations, unified
 from volgraph.graph import Translator, fail
 from volgraph.graph.errors import is_outcome_unknown
-from volgraph.vfs.staging import staged_name
+from volgraph.graph.staging import staged_name
 
 pytestmark = pytest.mark.anyio
 

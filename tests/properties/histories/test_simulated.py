@@ -10,7 +10,7 @@ from tests.support.histories.model import Mismatch, Op
 from tests.support.histories.plans import Freeze, Heal, Kill, Restart, draw_plan
 from tests.support.histories.simulated import run_simulated, shrink
 from tests.support.histories.stacks import STACKS
-from volgraph.translators.cluster.afr.default import journal
+from volgraph.translators.cluster.afr.blame import journal
 
 
 def check(stack: str, seed: int, rounds: int) -> Counter[str]:

@@ -13,7 +13,7 @@ from tests.support.models.strict_slices import NOT_DURABLE, WRONG_DATA, SliceMod
 from tests.support.models.strict_slices_search import CLAUSES, counterexample, walk
 from tests.support.models.strict_ties import TieModel
 from volgraph.translators.cluster.afr.strict import rules
-from volgraph.translators.common.parking import Request
+from volgraph.translators.storage.strict.parking import Request
 
 
 @pytest.mark.parametrize(

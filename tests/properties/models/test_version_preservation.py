@@ -32,7 +32,7 @@ from volgraph.graph.status.diagnosis import quarantines
 from volgraph.testing import FaultInjector
 from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Posix
-from volgraph.translators.cluster.afr.default.heal import sources as inode
+from volgraph.translators.cluster.afr.blame.heal import sources as inode
 
 PATHS = ["x", "y", "d/x", "d/y", "e/x"]
 DIRECTORIES = ["d", "e"]

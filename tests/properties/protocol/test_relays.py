@@ -41,7 +41,7 @@ from volgraph.translators.cluster.afr.mirror.membership.clients import missing_c
 from volgraph.translators.cluster.afr.strict.holds import Hold
 from volgraph.translators.protocol.server.dispatch import Dispatcher
 from volgraph.translators.storage.memory import PAGE
-from volgraph.translators.storage.watches import WatchTable
+from volgraph.translators.storage.strict.watch_table import WatchTable
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 

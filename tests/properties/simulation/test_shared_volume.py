@@ -16,7 +16,7 @@ from volgraph.testing.simulation.cluster import OneMachine, draw_owners
 from volgraph.testing.simulation.history import failure_report
 from volgraph.testing.simulation.plan import Do, Go, Step, afr, brick, draw_workload
 from volgraph.testing.simulation.simulate import simulate
-from volgraph.translators.cluster.afr.default.heal.daemon import HealDaemon
+from volgraph.translators.cluster.afr.blame.heal.daemon import HealDaemon
 
 MIRROR = blame_plan("mirror", brick("a"), brick("b"))
 PAUSE_SECONDS = 0.05

@@ -36,7 +36,7 @@ from volgraph.testing.simulation.plan import (
 from volgraph.testing.simulation.simulate import shrunk_report, simulate
 from volgraph.testing.simulation.strategies import faults, trees, workloads
 from volgraph.translators import Afr
-from volgraph.translators.cluster.afr.default.heal.daemon import HealDaemon
+from volgraph.translators.cluster.afr.blame.heal.daemon import HealDaemon
 from volgraph.translators.storage.memory import Keep
 
 ALL_TREES = TREES | {

@@ -32,9 +32,9 @@ from volgraph.testing.crash.images import rebuild
 from volgraph.testing.crash.model import Log
 from volgraph.testing.crash.recorder import RecordingDisk, recording
 from volgraph.translators import Memory, Posix
-from volgraph.translators.common.parking import PARKING_GFID, UNVERIFIED_INDEX_GFID, Request, parked_name
 from volgraph.translators.storage.memory import MemoryStore
 from volgraph.translators.storage.posix.disk.recovery import sweep
+from volgraph.translators.storage.strict.parking import PARKING_GFID, UNVERIFIED_INDEX_GFID, Request, parked_name
 
 pytestmark = pytest.mark.anyio
 

@@ -8,8 +8,8 @@ import pytest
 from tests.support.storage.watches import CHANGES, WRITER, Framed, brick_of, watching
 from volgraph.graph import Translator
 from volgraph.testing.conformance.harness import FopBench
-from volgraph.translators.common.watches import Ranges
-from volgraph.translators.storage import watches
+from volgraph.translators.storage.strict import watch_table
+from volgraph.translators.storage.strict.watches import Ranges
 
 pytestmark = pytest.mark.anyio
 
@@ -22,7 +22,7 @@ class Unframed(Framed):
 @pytest.mark.parametrize("layer", [Translator, Framed, Unframed])
 @pytest.mark.parametrize("kind", ["memory", "inline"])
 async def test_poll_covers_all_changed_bytes(kind, layer, steps, tmp_path, monkeypatch):
-    monkeypatch.setattr(watches, "RANGES_MAX", 4)
+    monkeypatch.setattr(watch_table, "RANGES_MAX", 4)
     rng, node = random.Random(steps), layer("top", [brick_of(kind, tmp_path)])
     async with watching(node) as first:
         changed = {first: set(), await first.another(): set()}

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from volgraph.graph import Call, Gfid
 from volgraph.graph.helpers import entries_of
-from volgraph.translators.common.parking import UNVERIFIED_INDEX_GFID
+from volgraph.translators.storage.strict.parking import UNVERIFIED_INDEX_GFID
 
 
 def lose_power_on_disk(directory):

@@ -8,8 +8,8 @@ from tests.support.rules import blame_mirror
 from volgraph import Translator
 from volgraph.graph import Changed, Checksums, Written
 from volgraph.testing import StackMachine
-from volgraph.translators.cluster.afr.default import rules
-from volgraph.translators.cluster.afr.default.heal import context
+from volgraph.translators.cluster.afr.blame import rules
+from volgraph.translators.cluster.afr.blame.heal import context
 
 
 class Inverted(Translator):

@@ -16,7 +16,7 @@ from tests.support.models.strict_object_search import Result, exhaust
 from volgraph.translators import Afr, Memory
 from volgraph.translators.cluster.afr.mirror.mode import obstacle_on
 from volgraph.translators.cluster.afr.mirror.superblock import IDENTITY, Identity
-from volgraph.translators.storage.strict_mode import Mode, ModeMarker
+from volgraph.translators.storage.strict.mode import Mode, ModeMarker
 
 WRONG_RULES = "a write follows other rules than its brick"
 NEEDLESS_FALLBACK = "a client takes the blame rules on blank or strict bricks"

@@ -23,7 +23,7 @@ import attrs
 from tests.support.models.quorums import majority_of
 from volgraph.translators.cluster.afr.strict import rules
 from volgraph.translators.cluster.afr.strict.rules import Action, Copy, Record
-from volgraph.translators.common.parking import Request
+from volgraph.translators.storage.strict.parking import Request
 
 GARBAGE = "!"
 REPLICAS, WRITERS, READER = "abcdefg", "XYZ", "R"

@@ -8,7 +8,7 @@ import attrs
 
 from tests.support.models.strict_object import REPLICAS, Model, Probe, canonical, renamed
 from volgraph.translators.cluster.afr.strict import rules
-from volgraph.translators.common.terms import Stored, Summary, Term, may_search
+from volgraph.translators.storage.strict.terms import Stored, Summary, Term, may_search
 
 REVOCABLE_READ = "a recovery can undo what a read has returned"
 READS = ("name", "current", "witnesses", "entry")

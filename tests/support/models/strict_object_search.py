@@ -20,7 +20,7 @@ from tests.support.models.strict_object_calls import CallModel
 from tests.support.models.strict_object_reads import READS, ReadModel
 from volgraph.translators.cluster.afr.strict import rules
 from volgraph.translators.cluster.afr.strict.rules import Action, Step, is_clean, next_term, plan_term, sources, syncs
-from volgraph.translators.common.parking import Request
+from volgraph.translators.storage.strict.parking import Request
 
 WALK_STEPS = 500
 FAULT_WORDS = "(", "dies", "gives up", "loses power", "is replaced"

@@ -14,7 +14,7 @@ import attrs
 from tests.support.models.strict_object import REPLICAS, WRITERS, names_of, put
 from volgraph.translators.cluster.afr.strict import rules
 from volgraph.translators.cluster.afr.strict.rules import Action, Copy, Record
-from volgraph.translators.common.parking import Request
+from volgraph.translators.storage.strict.parking import Request
 
 ZEROS, ROT = "0", "!"
 ALL, NONE = frozenset((0, 1)), frozenset()

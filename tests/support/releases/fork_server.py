@@ -18,15 +18,20 @@ import os
 import signal
 import sys
 from importlib import import_module
+from importlib.util import find_spec
 
 import anyio
 
 import volgraph
-lazy from volgraph.command import main
 lazy from volgraph.graph import Types
 
 TYPES = ("storage/posix", "cluster/afr", "cluster/unify", "protocol/client", "protocol/server")
 OPTIONAL_MODULES = ("concurrent.futures.thread", "ctypes", "runpy", "uvloop", "volgraph.sharing.acquire")
+
+
+def command_line():
+    """Return the module with `main`, which 0.7.0 has moved."""
+    return import_module("volgraph.command" if find_spec("volgraph.command") else "volgraph.cli.main")
 
 
 def provide_missing_os_names():
@@ -52,7 +57,7 @@ def preload():
             import_module(name)
     with contextlib.redirect_stdout(io.StringIO()):
         for command in ("cat", "heal", "serve", "status"):
-            main([command, "--help"])
+            command_line().main([command, "--help"])
     for cls in object.__subclasses__():
         hasattr(cls, "__attrs_attrs__")  # a record generates its methods on first use
     gc.freeze()

@@ -63,7 +63,7 @@ def replace_text(text):
 
 
 def check_key_files():
-    from volgraph.command import main
+    from volgraph.cli.main import main
     from volgraph.spec_checks import spec_warnings
     from volgraph.translators import Cipher, Memory
 

@@ -13,9 +13,9 @@ from volgraph.testing._common import quiet
 from volgraph.testing.simulation.simulate import broken, draw_plan, simulate
 from volgraph.translators import Afr
 from volgraph.translators.cluster.afr.mirror.membership import generations
-from volgraph.translators.storage import recent
 from volgraph.translators.storage.memory import MemoryStore
-from volgraph.translators.storage.recent import RecentChanges
+from volgraph.translators.storage.strict import marks
+from volgraph.translators.storage.strict.marks import RecentChanges
 
 DAMAGED = "verified copies that lost a change"
 
@@ -57,7 +57,7 @@ def small_marks(seconds=0.05, hastens_generations=True):
         marks.marks_words = False
 
     with (
-        mock.patch.object(recent, "CHECKPOINT_SECONDS", seconds),
+        mock.patch.object(marks, "CHECKPOINT_SECONDS", seconds),
         mock.patch.multiple(generations, **delays) if hastens_generations else nullcontext(),
         mock.patch.object(RecentChanges, "__init__", exact),
     ):

@@ -47,9 +47,9 @@ from volgraph.translators.cluster.afr.strict import sweep
 from volgraph.translators.cluster.afr.strict.copying import Copier
 from volgraph.translators.cluster.afr.strict.healer import StrictHealer
 from volgraph.translators.cluster.afr.strict.rules import Record
-from volgraph.translators.common.parking import RECEIPT_KEY, RECORD_KEY, Request
 from volgraph.translators.storage.memory import Faults, Memory, MemoryStore
 from volgraph.translators.storage.memory.store import Block, Names
+from volgraph.translators.storage.strict.parking import RECEIPT_KEY, RECORD_KEY, Request
 
 LINE_SECONDS = 4.0
 STEP_SECONDS = 0.3

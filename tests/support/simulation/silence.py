@@ -12,8 +12,8 @@ from volgraph.graph import ROOT_GFID, Call, Loc
 from volgraph.translators import Afr, Client, Memory, Server
 from volgraph.translators.cluster.afr.strict.holds import Hold
 from volgraph.translators.cluster.afr.strict.rules import Record
-from volgraph.translators.common.parking import RECORD_KEY
 from volgraph.translators.storage.memory import MemoryStore
+from volgraph.translators.storage.strict.parking import RECORD_KEY
 
 TIMEOUT = 0.5
 BRIEFLY = 2 * TIMEOUT

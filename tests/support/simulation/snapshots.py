@@ -10,7 +10,7 @@ from tests.support.simulation.marks import small_marks
 from tests.support.simulation.silence import servers
 from volgraph.testing.in_place import write_in_place
 from volgraph.translators.cluster.afr.mirror.membership.generations import FIRST_SECONDS, STRICT_PAUSE_SECONDS
-from volgraph.translators.storage.recent import CHECKPOINT_SECONDS
+from volgraph.translators.storage.strict.marks import CHECKPOINT_SECONDS
 
 IDLE = {f"idle{number}": b"idle" for number in range(8)}
 OLD = {"replaced": b"old", "edited": b"old", "removed": b"old", **IDLE}

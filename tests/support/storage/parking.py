@@ -5,7 +5,7 @@ from collections.abc import Awaitable
 
 from volgraph.graph import ROOT_GFID, Call, Entry, Fd, Gfid, Loc, Translator, XattropKind, Xattrs
 from volgraph.graph.xdata import CONTENTS_KEY, STRICT_KEY
-from volgraph.translators.common.parking import PARKING_GFID, RECORD_KEY, CopyState, Request
+from volgraph.translators.storage.strict.parking import PARKING_GFID, RECORD_KEY, CopyState, Request
 
 INTERNAL = Call(client="mirror", pid=-6, lk_owner=b"mirror")
 STRICT = INTERNAL.with_xdata({STRICT_KEY: 0, RECORD_KEY: 0})

@@ -9,7 +9,7 @@ from volgraph.graph import ROOT_GFID, Call, Fd, Graph, Loc, NewAttributes, Seams
 from volgraph.testing.conformance.harness import FopBench
 from volgraph.translators import Memory, Posix
 from volgraph.translators.base import BlockTransform
-from volgraph.translators.common.watches import END, NO_TOKEN, changes_in, watch_request
+from volgraph.translators.storage.strict.watches import END, NO_TOKEN, changes_in, watch_request
 
 EVERYTHING = [(0, END)]
 SIZE = 100

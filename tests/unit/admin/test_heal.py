@@ -15,7 +15,7 @@ from volgraph.admin import admin_of
 from volgraph.testing import FaultInjector
 from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Memory, Posix
-from volgraph.translators.cluster.afr.default.heal import runner
+from volgraph.translators.cluster.afr.blame.heal import runner
 from volgraph.translators.storage.memory import MemoryStore
 
 pytestmark = pytest.mark.anyio

@@ -12,8 +12,8 @@ from tests.support.listings import raw_listdir
 from volgraph import Translator, fail, testing
 from volgraph.copy import Copy, VolumeTree
 from volgraph.fsspec.filesystem import file_system_over
+from volgraph.graph.xattr_names import ACL_KEY
 from volgraph.translators import Afr, Memory
-from volgraph.vfs.xattr_names import ACL_KEY
 
 pytestmark = [pytest.mark.anyio, pytest.mark.linux]
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.fuse import mountpoint
 from volgraph.fuse.mountpoint import MountPoint, mount, mounted_at, real_path, usable, users_of
 from volgraph.fuse.status import liveness_socket, liveness_sockets, servers

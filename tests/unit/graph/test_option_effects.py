@@ -8,7 +8,7 @@ import pytest
 
 import volgraph
 from volgraph import translators as t
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.graph.options import option_warnings
 from volgraph.opening import graph_of
 

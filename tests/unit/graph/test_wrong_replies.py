@@ -12,7 +12,7 @@ from tests.support.fuse.fake_kernel import Refused, fake_kernel
 from tests.support.protocol.wired import wired
 from tests.support.waiting import HANG_SECONDS
 from volgraph import Translator
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.graph import (
     ROOT_LOC,
     Call,

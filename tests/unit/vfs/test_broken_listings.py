@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 import volgraph
-from volgraph import Translator, command
+from volgraph import Translator
+from volgraph.cli.main import main
 from volgraph.translators import Posix
 
 
@@ -56,18 +57,18 @@ def test_scandir_yields_readable_entries_before_error(directory: Path) -> None:
 
 @pytest.mark.linux
 def test_ls_and_tree_print_partial_listing_and_fail(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert command.main(["ls", *PLUGIN, f"{directory}/dying.vol:/"]) == 1
+    assert main(["ls", *PLUGIN, f"{directory}/dying.vol:/"]) == 1
     out, err = capsys.readouterr()
     assert out == "sub\nx\ny\n"
     assert "the disk" in err
 
-    assert command.main(["tree", *PLUGIN, f"{directory}/dying.vol:/"]) == 1
+    assert main(["tree", *PLUGIN, f"{directory}/dying.vol:/"]) == 1
     assert "z" in capsys.readouterr().out
 
 
 @pytest.mark.linux
 def test_cp_copies_readable_entries_of_failing_directory(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert command.main(["cp", "-r", *PLUGIN, f"{directory}/dying.vol:/", str(directory / "saved")]) == 1
+    assert main(["cp", "-r", *PLUGIN, f"{directory}/dying.vol:/", str(directory / "saved")]) == 1
     assert "the disk" in capsys.readouterr().err
     for name in ("x", "y", "sub/z"):
         assert (directory / "saved" / name).read_text() == name

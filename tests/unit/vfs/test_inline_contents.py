@@ -10,7 +10,7 @@ import pytest
 
 import volgraph
 from tests.support.rules import blame_mirror
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, Translator, host
 from volgraph.graph.features import INLINE_BYTES_MAX, InlineFile, features_of
 from volgraph.graph.xdata import ATTRIBUTES_KEY, CONTENTS_KEY

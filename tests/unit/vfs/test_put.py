@@ -20,6 +20,7 @@ from tests.support.put_scenes import ACL, DAY, read
 from tests.support.rules import blame_mirror
 from volgraph import Translator, VersionConflictError, nothing_changed
 from volgraph.graph import ROOT_GFID, Call, Loc
+from volgraph.graph.staging import staged_name
 from volgraph.testing import SimNetwork, simulated
 from volgraph.translators import (
     Client,
@@ -36,7 +37,6 @@ from volgraph.translators import (
 )
 from volgraph.translators.storage import permissions as acl
 from volgraph.vfs.put import Upload
-from volgraph.vfs.staging import staged_name
 
 pytestmark = pytest.mark.anyio
 

@@ -9,8 +9,8 @@ import pytest
 import volgraph
 from tests.support.listings import raw_listdir
 from volgraph import testing
+from volgraph.graph.staging import staged_name
 from volgraph.translators import Afr, Client, Memory, Server
-from volgraph.vfs.staging import staged_name
 
 pytestmark = pytest.mark.anyio
 

@@ -11,10 +11,10 @@ from tests.support.listings import raw_listdir
 from tests.support.mirrors import recommended_memory_mirror
 from tests.support.put_scenes import ACL
 from volgraph.graph.features import INLINE_BYTES_MAX
+from volgraph.graph.xattr_names import ACL_KEY
 from volgraph.translators import Memory, Trash
 from volgraph.vfs import dir_syncs
 from volgraph.vfs.put import TRANSITIONS, State, Upload
-from volgraph.vfs.xattr_names import ACL_KEY
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 

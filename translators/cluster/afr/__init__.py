@@ -2,7 +2,7 @@
 
     afr            the translator: it chooses a protocol, and passes each fop to it
     mirror         what both protocols share, and the interface that they implement
-    default        the blame rules: pending counters, and heals that merge histories
+    blame          the blame rules: pending counters, and heals that merge histories
     strict         the strict protocol: terms, and every change on a majority
     conversion     switching a volume from one protocol to the other
     forecast       the mode and the quorum that a mirror will have, before it starts

@@ -57,11 +57,11 @@ from volgraph.graph import options as kinds
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.features import Features, HintedLoc
 from volgraph.graph.options import Converted
+from volgraph.graph.staging import HashesNames
 from volgraph.graph.translator import FopTable
 from volgraph.graph.xdata import MISSED_KEY, PARTIAL_JOURNAL_KEY
 from volgraph.translators.common.cluster import reply_of_all, sync_pool_directory, total_space
 from volgraph.translators.storage.changelog import ENTRY_CHANGES_KEY
-from volgraph.vfs.staging import HashesNames
 
 from . import dir_ops, entry_ops
 from .admin import DistributeAdmin

@@ -43,10 +43,10 @@ from volgraph.graph import (
 from volgraph.graph.errors import outcome_unknown
 from volgraph.graph.features import InlineFile, check_rename_condition
 from volgraph.graph.logs import best_effort, get_logger
+from volgraph.graph.staging import is_staged
 from volgraph.graph.xdata import CONTENTS_KEY, FRESH_GFID_KEY, IF_TARGET_KEY, LOST_KEY, fresh_gfid_xdata
 from volgraph.translators.common.cluster import first_error, sync_replacement
 from volgraph.translators.common.missed_changes import check_expected, expected_by
-from volgraph.vfs.staging import is_staged
 
 from .attrs import LACKING, NO_SPACE, merged
 from .backlog import (

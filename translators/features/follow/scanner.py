@@ -8,7 +8,7 @@ from itertools import chain
 
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Gfid, Iatt, Translator
 from volgraph.graph.errors import ABSENT
-from volgraph.vfs.staging import STAGED_GLOB
+from volgraph.graph.staging import STAGED_GLOB
 
 from .catalog import Catalog, Entry, Listing
 from .changes import Changed, Changes

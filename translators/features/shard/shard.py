@@ -67,6 +67,7 @@ from volgraph.graph.graph import children_first
 from volgraph.graph.helpers import ChangeSource
 from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
 from volgraph.graph.options import Converted
+from volgraph.graph.runtime.syscalls import KEEP_SIZE
 from volgraph.graph.xdata import APPEND_KEY, CONTENT_KEY, DRIFT_KEY
 from volgraph.translators.storage.base import check_offset
 
@@ -89,8 +90,6 @@ from .sizes import (
 log = get_logger("shard")
 
 WRITING = os.O_WRONLY | os.O_RDWR
-KEEP_SIZE = 1
-"""FALLOC_FL_KEEP_SIZE, a flag of fallocate."""
 TRANSIENT = frozenset((errno.ENOTCONN, errno.ETIMEDOUT, errno.EAGAIN, errno.EMFILE, errno.ENFILE, errno.ENOMEM))
 NO_FILE = {*ABSENT, errno.ENOTDIR, errno.ENAMETOOLONG, errno.EINVAL, errno.ENODATA}
 """Lookup errors which show that no sharded file has the name. ENODATA is for an object without a gfid."""

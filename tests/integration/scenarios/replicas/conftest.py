@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.scenarios.file_clock import SHORT_QUIESCENT_NS
-from volgraph.translators.cluster.afr.default.heal import sources
+from volgraph.translators.cluster.afr.blame.heal import sources
 from volgraph.translators.storage import changelog
 
 

@@ -23,7 +23,7 @@ from tests.support.scenarios.disk_mirrors import (
     write_replicated,
 )
 from volgraph.admin.encoding import report_as_json, report_from_json
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.testing.in_place import write_in_place
 from volgraph.testing.sweeps.injection import OK, FaultInjector, failing
 from volgraph.translators import Posix

@@ -37,9 +37,9 @@ from volgraph.admin import admin_of
 from volgraph.graph import ROOT_GFID
 from volgraph.graph.runtime.seams import Clock
 from volgraph.translators import Afr, Posix
-from volgraph.translators.cluster.afr.default.heal import compare
-from volgraph.translators.cluster.afr.default.heal import sources as inode
-from volgraph.translators.cluster.afr.default.read import lookup
+from volgraph.translators.cluster.afr.blame.heal import compare
+from volgraph.translators.cluster.afr.blame.heal import sources as inode
+from volgraph.translators.cluster.afr.blame.read import lookup
 from volgraph.translators.common.baseline import Baseline, Look
 from volgraph.translators.storage.posix.disk.records import FILE_NAME
 
@@ -349,7 +349,7 @@ def test_edit_propagates_only_once_file_is_quiescent(a: Path, b: Path, monkeypat
 @pytest.fixture
 def low_mass_edit_threshold(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lower the mass-edit threshold from 100 to 3."""
-    monkeypatch.setattr("volgraph.translators.cluster.afr.default.heal.run.MANY", 3)
+    monkeypatch.setattr("volgraph.translators.cluster.afr.blame.heal.run.MANY", 3)
 
 
 @pytest.mark.usefixtures("low_mass_edit_threshold")

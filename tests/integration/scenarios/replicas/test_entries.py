@@ -30,9 +30,9 @@ from volgraph.graph import ROOT_GFID, Call, Loc
 from volgraph.graph.helpers import entries_of
 from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr
-from volgraph.translators.cluster.afr.default.heal import entry as nameless
-from volgraph.translators.cluster.afr.default.heal import repairs
-from volgraph.translators.cluster.afr.default.heal.renames import ancestors_on
+from volgraph.translators.cluster.afr.blame.heal import entry as nameless
+from volgraph.translators.cluster.afr.blame.heal import repairs
+from volgraph.translators.cluster.afr.blame.heal.renames import ancestors_on
 from volgraph.translators.storage.posix.disk.brick import Brick
 from volgraph.translators.storage.posix.disk.records import DiskChangeJournal
 

@@ -12,7 +12,7 @@ import volgraph
 from tests.support.mirrors import disk_mirror
 from tests.support.scenarios.file_clock import advance_file_clock
 from volgraph.testing.in_place import write_in_place
-from volgraph.translators.cluster.afr.default.heal.sources import END_BYTES
+from volgraph.translators.cluster.afr.blame.heal.sources import END_BYTES
 from volgraph.translators.common.missed_changes import ALIKE_NS, CLOCKS_DIFFER_NS
 
 

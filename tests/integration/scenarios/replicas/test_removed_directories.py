@@ -18,8 +18,8 @@ from tests.support.storage.bricks import MODES
 from volgraph.graph import Call, Loc
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.testing.in_place import write_in_place
-from volgraph.translators.cluster.afr.default.heal.inode import forget_moved_out_files
-from volgraph.translators.cluster.afr.default.heal.run import Run
+from volgraph.translators.cluster.afr.blame.heal.inode import forget_moved_out_files
+from volgraph.translators.cluster.afr.blame.heal.run import Run
 from volgraph.translators.cluster.afr.mirror.scan import TreeSearch
 from volgraph.translators.storage.posix.disk import handles
 

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from tests.support.models.quorums import majority_of
 from volgraph.translators.cluster.afr.strict import rules
-from volgraph.translators.common.terms import Stored, Summary, Term, may_search
+from volgraph.translators.storage.strict.terms import Stored, Summary, Term, may_search
 
 from .disk import ROOT, Inode, is_dir
 

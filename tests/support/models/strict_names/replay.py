@@ -19,7 +19,7 @@ from volgraph.graph.xdata import fresh_gfid_xdata
 from volgraph.testing import OK, REQUEST_LOST, failing, run
 from volgraph.translators.cluster.afr.strict.recovery import OnlyPartialCopies
 from volgraph.translators.cluster.afr.strict.rules import Record
-from volgraph.translators.common.parking import RECORD_KEY
+from volgraph.translators.storage.strict.parking import RECORD_KEY
 
 from .checker import Call, Linearizations, World, letters, majorities
 from .client import Violation

@@ -14,7 +14,7 @@ from volgraph.graph.xdata import CLIENTS_KEY, KNOWING_KEY, NOT_KNOWING_KEY
 from volgraph.translators import Client, Memory
 from volgraph.translators.protocol.wire import handshake
 from volgraph.translators.protocol.wire.xdr import WORD, Reader
-from volgraph.translators.storage.strict_mode import MODE_KEY, BrickKind, Mode, ModeMarker
+from volgraph.translators.storage.strict.mode import MODE_KEY, BrickKind, Mode, ModeMarker
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 

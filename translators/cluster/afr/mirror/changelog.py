@@ -55,10 +55,10 @@ from volgraph.graph.xdata import (
     SYNC_FAILED_KEY,
 )
 from volgraph.translators.common.missed_changes import NOTHING, MissedChange, PreImage, ours, pack, replica_tag
-from volgraph.translators.common.parking import RECEIPT_KEY, RECORD_KEY
 from volgraph.translators.storage.changelog import AFR_PREFIX, DIRTY, GENERATION_SUFFIX, index_of
 from volgraph.translators.storage.changelog import ARBITER_MARKER as ARBITER_MARKER
-from volgraph.translators.storage.strict_mode import MODE_KEY
+from volgraph.translators.storage.strict.mode import MODE_KEY
+from volgraph.translators.storage.strict.parking import RECEIPT_KEY, RECORD_KEY
 
 from . import superblock
 

@@ -18,7 +18,7 @@ from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy
 from volgraph.graph.translator import implementation_of
 from volgraph.translators.storage.base import VOLUME_ID_KEY
 from volgraph.translators.storage.changelog import COUNT_KEY
-from volgraph.translators.storage.strict_mode import BrickKind, Mode, ModeMarker, ModeUser, kind_of, obstacle_in
+from volgraph.translators.storage.strict.mode import BrickKind, Mode, ModeMarker, ModeUser, kind_of, obstacle_in
 
 from .options import AfrOptions
 from .quorum import Quorum, quorum_of

@@ -1,4 +1,4 @@
-"""The interface between the mirror and its replication protocol. `default` and `strict` each implement it.
+"""The interface between the mirror and its replication protocol. `blame` and `strict` each implement it.
 
 The mirror decides which replicas serve, and keeps locks and open fds. The protocol decides which copy of an object is
 current, and how a change reaches the replicas.

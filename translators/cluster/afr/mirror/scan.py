@@ -34,7 +34,6 @@ from volgraph.graph.transparency import look_through
 from volgraph.graph.walk import count_entries
 from volgraph.graph.xdata import PATH_KEY
 from volgraph.translators.common.gfid_set import GfidSet
-from volgraph.translators.common.parking import UNVERIFIED_INDEX_GFID
 from volgraph.translators.storage.changelog import (
     AFR_PREFIX,
     DIRTY_KEY,
@@ -43,6 +42,7 @@ from volgraph.translators.storage.changelog import (
     XATTROP_KEY,
     marked,
 )
+from volgraph.translators.storage.strict.parking import UNVERIFIED_INDEX_GFID
 
 from .changelog import ZEROS, Changelog, Update
 from .listing import list_entries

@@ -16,7 +16,7 @@ from volgraph.graph.options import options_of
 from volgraph.graph.status import Problem, one_line
 from volgraph.graph.status.problems import ExplainsRules
 from volgraph.translators.common.cluster import pattern_warning
-from volgraph.translators.storage.strict_mode import ModeUser, obstacle_in
+from volgraph.translators.storage.strict.mode import ModeUser, obstacle_in
 
 from .changelog import is_ambiguous_name
 from .mode import (

@@ -2,7 +2,7 @@
 
 `FIELDS` lists them all. No other module names, encodes or decodes a root key. A missing or malformed value decodes as
 absent, so a damaged root never prevents a mirror from opening. The mode marker, which bricks also read, is separate
-(see `storage.strict_mode`).
+(see `storage.strict.mode`).
 
 The key of a field is `trusted.afr.<afr>` followed by its suffix. All suffixes end in `.volgraph-id` or
 `.volgraph-milestone`, so that bricks do not mistake the values for changelog counters. Only `tiebreak` has another
@@ -23,7 +23,7 @@ from volgraph.graph import ROOT_LOC, Call, Gfid, Translator, XattropKind, Xdata,
 from volgraph.translators.common.cluster import Label, synced
 from volgraph.translators.storage.changelog import AFR_PREFIX, GENERATION_SUFFIX, ID_SUFFIX
 from volgraph.translators.storage.changelog import ID_BYTES as ID_BYTES
-from volgraph.translators.storage.strict_mode import ModeMarker
+from volgraph.translators.storage.strict.mode import ModeMarker
 
 NO_ID = bytes(ID_BYTES)
 """The placeholder for a missing UUID."""

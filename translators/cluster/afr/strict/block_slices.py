@@ -15,8 +15,8 @@ from volgraph.graph import Call, Fd, Flock, Gfid, Loc, ReplyFuture, Translator, 
 from volgraph.graph.logs import best_effort, get_logger, ignoring
 from volgraph.graph.sparse import next_data
 from volgraph.graph.xdata import Rewrite
-from volgraph.translators.common.parking import Request
-from volgraph.translators.common.watches import END, RANGES, Ranges
+from volgraph.translators.storage.strict.parking import Request
+from volgraph.translators.storage.strict.watches import END, RANGES, Ranges
 
 from ..mirror.heal.throttle import HealProgress
 from ..mirror.lock_types import InodeLock

@@ -21,7 +21,7 @@ from volgraph.graph.healing import Resolution
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.sparse import next_data, write_sparse
 from volgraph.translators.common.cluster import BLOCKS_TAG, range_checksums
-from volgraph.translators.common.watches import Ranges
+from volgraph.translators.storage.strict.watches import Ranges
 
 from ..mirror.heal.attributes import SKIP_HOST_OWNED, CopyAttributes, ambiguous
 from ..mirror.heal.conflict_copies import conflict_names, record_conflict_copies, set_aside_outvoted

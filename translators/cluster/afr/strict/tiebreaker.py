@@ -29,7 +29,7 @@ from volgraph.graph.status import Code, Problem, Remedy
 from volgraph.translators.common.cluster import synced
 from volgraph.translators.storage.base import DOMAIN_PREFIX
 from volgraph.translators.storage.changelog import COUNT_KEY, COUNT_VALUE
-from volgraph.translators.storage.strict_mode import endpoint_of
+from volgraph.translators.storage.strict.mode import endpoint_of
 
 from ..mirror import superblock
 from ..mirror.assembly import Assembly

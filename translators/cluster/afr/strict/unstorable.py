@@ -17,7 +17,7 @@ from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.status import SPEC, Code, Problem, Remedy
 from volgraph.graph.walk import directory_path, paths_of
-from volgraph.translators.common.parking import Request
+from volgraph.translators.storage.strict.parking import Request
 
 from ..mirror.changelog import UNSTORABLE_KEY
 from ..mirror.query import DEFINITE, LOOKED_AT_MAX, query

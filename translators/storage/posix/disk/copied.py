@@ -22,7 +22,7 @@ from typing import NamedTuple
 from volgraph.graph import NULL_GFID, ROOT_GFID, Gfid
 from volgraph.graph.logs import best_effort, get_logger, ignoring
 from volgraph.graph.status import Remedy, refusal
-from volgraph.translators.common.parking import PARKING_GFID, parse_parked_name
+from volgraph.translators.storage.strict.parking import PARKING_GFID, parse_parked_name
 
 from .brick import LINK_REFUSED, Brick
 from .handles import NEW, handle_name

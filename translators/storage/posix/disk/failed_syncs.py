@@ -1,4 +1,4 @@
-"""The syncs of file data, and the stored record of those that failed (see `storage.failed_syncs`).
+"""The syncs of file data, and the stored record of those that failed (see `storage.strict.failed_syncs`).
 
 Each file has an empty marker, named by its gfid, so that the record needs no data block on the failing disk. If a
 marker cannot be stored, the brick is suspect from its next start. The syncs may run on any thread.
@@ -15,8 +15,8 @@ from contextlib import contextmanager, suppress
 from volgraph.graph import Gfid
 from volgraph.graph.logs import best_effort, get_logger, ignoring, log_ignored
 from volgraph.graph.runtime.syscalls import Disk
-from volgraph.translators.storage.failed_syncs import FailedSyncs
-from volgraph.translators.storage.watches import WatchTable
+from volgraph.translators.storage.strict.failed_syncs import FailedSyncs
+from volgraph.translators.storage.strict.watch_table import WatchTable
 
 from .handles import handle_name, sync_directory
 from .lockfile import BrickOwner

@@ -16,7 +16,6 @@ from attrs import define, field
 from volgraph.graph import ROOT_GFID, Call, Gfid, XattropKind
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators.common.descriptors import SHORTAGE
-from volgraph.translators.common.parking import RECORD_KEY
 from volgraph.translators.storage.base import check_counter_name
 from volgraph.translators.storage.changelog import (
     AFR_PREFIX,
@@ -29,6 +28,7 @@ from volgraph.translators.storage.changelog import (
     marked,
 )
 from volgraph.translators.storage.drift import MirrorClients
+from volgraph.translators.storage.strict.parking import RECORD_KEY
 
 from .handles import handle_name
 from .metadata import InodeMetadata

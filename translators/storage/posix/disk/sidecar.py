@@ -29,9 +29,9 @@ from volgraph.graph import ROOT_GFID, Gfid, fail
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.runtime.syscalls import KEEP_SIZE
 from volgraph.graph.status import Remedy, refusal
-from volgraph.translators.common.parking import PARKING_GFID
 from volgraph.translators.storage.base import is_visible_xattr
 from volgraph.translators.storage.changelog import index_of
+from volgraph.translators.storage.strict.parking import PARKING_GFID
 
 from .metadata import InodeMetadata
 from .paths import NOWHERE, READ_DIRECTORY, Found, Place, Where

@@ -13,7 +13,7 @@ from attrs import define, field
 
 from volgraph.graph import Gfid, fail
 from volgraph.graph.runtime.syscalls import Disk
-from volgraph.translators.common.parking import PARKING_GFID
+from volgraph.translators.storage.strict.parking import PARKING_GFID
 
 from .paths import Place, exists, list_directory
 

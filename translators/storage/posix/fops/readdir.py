@@ -13,9 +13,9 @@ from volgraph.graph import NULL_GFID, ROOT_GFID, Acknowledged, Call, Entries, En
 from volgraph.graph.errors import DAMAGED, UNUSABLE
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.xdata import CHECKED_TYPES_KEY, STRICT_KEY
-from volgraph.translators.common.parking import PARKING_GFID, UNVERIFIED_INDEX_GFID
 from volgraph.translators.storage.base import RESERVED_IN_ROOT, check_internal
 from volgraph.translators.storage.changelog import DIRTY, INDEX_OF_GFID, blaming_keys, index_filter
+from volgraph.translators.storage.strict.parking import PARKING_GFID, UNVERIFIED_INDEX_GFID
 
 from ..disk import access_checks
 from ..disk.access_checks import retry_with_owner_access

@@ -7,8 +7,8 @@ import pytest
 import volgraph
 from volgraph.graph import ROOT_GFID, Call, Loc
 from volgraph.translators import Afr, Memory
-from volgraph.translators.cluster.afr.default.fops import DefaultFops
-from volgraph.translators.cluster.afr.default.txn.eager_lock import OpenTransactions
+from volgraph.translators.cluster.afr.blame.fops import DefaultFops
+from volgraph.translators.cluster.afr.blame.txn.eager_lock import OpenTransactions
 from volgraph.translators.cluster.afr.mirror.protocol import ProtocolFops
 from volgraph.translators.cluster.afr.strict.fops import StrictFops
 

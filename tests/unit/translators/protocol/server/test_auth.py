@@ -8,7 +8,7 @@ import anyio
 import pytest
 
 import volgraph
-from volgraph.command import main
+from volgraph.cli.main import main
 from volgraph.graph import Graph, State
 from volgraph.graph.net.asyncio import Sockets
 from volgraph.translators import Client, Memory, Server

@@ -21,13 +21,13 @@ from volgraph.graph.runtime import seams
 from volgraph.graph.xdata import AWAITED_KEY, MARKS_KEY, RELEASE_KEY, SEAL_KEY, SUSPECT_KEY
 from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Memory, Posix
-from volgraph.translators.storage import recent
 from volgraph.translators.storage.memory import MemoryStore
 from volgraph.translators.storage.posix.disk import open as opening
-from volgraph.translators.storage.posix.disk.recent import BYTES, FILE_NAME, decode, encode
+from volgraph.translators.storage.posix.disk.marks import BYTES, FILE_NAME, decode, encode
 from volgraph.translators.storage.posix.disk.recovery import sweep
-from volgraph.translators.storage.recent import EVERY_PEER, Handover, pack_disks
-from volgraph.translators.storage.strict_mode import Mode, ModeMarker
+from volgraph.translators.storage.strict import marks
+from volgraph.translators.storage.strict.marks import EVERY_PEER, Handover, pack_disks
+from volgraph.translators.storage.strict.mode import Mode, ModeMarker
 
 pytestmark = [pytest.mark.anyio, pytest.mark.linux]
 HEALER = Call(pid=-1)
@@ -217,7 +217,7 @@ async def test_checkpoint_runs_once_a_minute_if_it_can_unmark(site):
         await vol.graph.top.rest()
         syncs = []
         for _ in range(8):
-            jump(recent.CHECKPOINT_SECONDS / 2)
+            jump(marks.CHECKPOINT_SECONDS / 2)
             await anyio.wait_all_tasks_blocked()
             await brick._checkpoints.idle()
             await anyio.wait_all_tasks_blocked()

@@ -12,7 +12,7 @@ from volgraph.graph import ROOT_LOC, Call, fail
 from volgraph.graph.status import remedies_of
 from volgraph.translators.common.protocol_number import PROTOCOL
 from volgraph.translators.storage.posix.disk.open import STRICT_WORD
-from volgraph.translators.storage.strict_mode import BrickKind, Mode, ModeMarker
+from volgraph.translators.storage.strict.mode import BrickKind, Mode, ModeMarker
 
 pytestmark = [pytest.mark.anyio, pytest.mark.linux, in_both_modes]
 

@@ -22,8 +22,8 @@ from volgraph.translators.common.cluster import (
     is_conflict_copy,
     is_conflict_copy_of,
 )
-from volgraph.translators.common.parking import SET_ASIDE_KEY, Request
-from volgraph.translators.storage.strict_mode import BrickKind, kind_of
+from volgraph.translators.storage.strict.mode import BrickKind, kind_of
+from volgraph.translators.storage.strict.parking import SET_ASIDE_KEY, Request
 
 from ..listing import entries_of
 from ..lock_types import InodeLock

@@ -19,7 +19,7 @@ a third replica is detected by its solo runs (see `superblock`).
 The generation advances after the changes it covers. Otherwise a backup taken in between would have the new number
 without the changes, and would go undetected.
 
-In a strict mirror, the bricks' marks cover the changes since the last generation (see `storage.recent`). Each
+In a strict mirror, the bricks' marks cover the changes since the last generation (see `storage.strict.marks`). Each
 generation also has a tag, which tells the volume's own history from that of a separately used copy (rule 68).
 
 No clock or lock is needed, because every recorded number was true and numbers only grow. Some clients write without

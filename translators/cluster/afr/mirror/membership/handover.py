@@ -1,4 +1,4 @@
-"""The handover of marks to a brick that may have been reverted to a snapshot (see `storage.recent`).
+"""The handover of marks to a brick that may have been reverted to a snapshot (see `storage.strict.marks`).
 
 Such a brick *awaits* its peers. The monitor's probes do the I/O: that of a peer returns its marks, and the next one of
 the brick delivers them. Until then the two never serve together. The numbered rule is one of
@@ -8,7 +8,7 @@ the brick delivers them. Until then the two never serve together. The numbered r
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from volgraph.translators.storage.recent import EVERY_PEER, Handover
+from volgraph.translators.storage.strict.marks import EVERY_PEER, Handover
 
 from ..members import Member, Members, State
 from ..superblock import NO_ID

@@ -1,4 +1,4 @@
-"""Agreement between a spec and the mode that its bricks store (see `storage.strict_mode`)."""
+"""Agreement between a spec and the mode that its bricks store (see `storage.strict.mode`)."""
 
 import errno
 from collections.abc import Awaitable, Generator, Sequence
@@ -9,7 +9,7 @@ from volgraph.graph.graph import sites_of
 from volgraph.graph.helpers import NO_FILES
 from volgraph.graph.status import SPEC, Remedy, refusal
 from volgraph.translators.storage.changelog import AFR_PREFIX
-from volgraph.translators.storage.strict_mode import BrickKind, Mode, ModeMarker, kind_of
+from volgraph.translators.storage.strict.mode import BrickKind, Mode, ModeMarker, kind_of
 
 from ..changelog import Field
 from ..members import MODE_CONFLICTS, Reject, Rejection

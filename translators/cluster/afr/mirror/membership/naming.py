@@ -15,7 +15,7 @@ from attrs import frozen
 
 from volgraph.graph import Xdata
 from volgraph.translators.storage.changelog import AFR_PREFIX
-from volgraph.translators.storage.strict_mode import ModeMarker
+from volgraph.translators.storage.strict.mode import ModeMarker
 
 from .. import superblock
 from ..superblock import NO_ID, Identity, Superblock

@@ -7,7 +7,7 @@ from volgraph.graph import ROOT_LOC, Acknowledged, Call, ChildChanged, Translato
 from volgraph.graph.logs import best_effort, get_logger, ignoring
 from volgraph.graph.xdata import SUSPECT_KEY
 from volgraph.translators.common.cluster import synced
-from volgraph.translators.storage.recent import pack_disks
+from volgraph.translators.storage.strict.marks import pack_disks
 
 from ..replica_set import ReplicaSet
 from ..replicas import Bricks

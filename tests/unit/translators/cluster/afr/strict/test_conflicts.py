@@ -10,7 +10,7 @@ from volgraph.graph import ROOT_GFID, Call, Fd, Loc, host
 from volgraph.graph.admin import Membership, find
 from volgraph.testing.in_place import write_in_place
 from volgraph.translators.cluster.afr.strict.rules import Record
-from volgraph.translators.common.parking import RECORD_KEY
+from volgraph.translators.storage.strict.parking import RECORD_KEY
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 

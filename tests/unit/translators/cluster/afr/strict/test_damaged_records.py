@@ -8,7 +8,7 @@ from tests.support.cluster.strict_healing import populate, strict_volume
 from volgraph.graph import Loc, XattropKind
 from volgraph.testing import OK
 from volgraph.testing.in_place import write_in_place
-from volgraph.translators.common.parking import RECORD_KEY
+from volgraph.translators.storage.strict.parking import RECORD_KEY
 
 pytestmark = pytest.mark.anyio
 

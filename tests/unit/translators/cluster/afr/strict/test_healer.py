@@ -16,7 +16,7 @@ from volgraph.graph.healing import HealRequest
 from volgraph.graph.helpers import entries_of
 from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Memory
-from volgraph.translators.cluster.afr.default.heal.context import HealContext
+from volgraph.translators.cluster.afr.blame.heal.context import HealContext
 from volgraph.translators.cluster.afr.strict import healer, sweep
 from volgraph.translators.cluster.afr.strict.recovery import Recovery
 

@@ -9,8 +9,8 @@ import pytest
 from tests.support.cluster.strict_healing import new_stores, strict_volume
 from tests.support.simulation.silence import briefly, servers
 from volgraph.testing import OK, REQUEST_LOST
-from volgraph.translators.common.parking import RECORD_KEY
-from volgraph.translators.common.terms import Record
+from volgraph.translators.storage.strict.parking import RECORD_KEY
+from volgraph.translators.storage.strict.terms import Record
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 

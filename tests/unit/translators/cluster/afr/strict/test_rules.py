@@ -10,7 +10,7 @@ from volgraph.graph import Gfid
 from volgraph.translators.cluster.afr.mirror.quorum import Quorum
 from volgraph.translators.cluster.afr.strict import rules
 from volgraph.translators.cluster.afr.strict.rules import PLACEHOLDER, Copy, Intent, Record
-from volgraph.translators.common.parking import RECORD_KEY
+from volgraph.translators.storage.strict.parking import RECORD_KEY
 
 THREE = majority_of(3)
 MOVE = Intent(Gfid(b"\x11" * 16), Gfid(b"/" * 16), Gfid(b"\x33" * 16), b"old", b"\xffnew")

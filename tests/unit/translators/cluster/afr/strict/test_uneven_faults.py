@@ -12,7 +12,7 @@ from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Loc, host
 from volgraph.testing import LATE, OK, FaultInjector, failing, short
 from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Posix
-from volgraph.translators.common.parking import RECORD_KEY
+from volgraph.translators.storage.strict.parking import RECORD_KEY
 
 pytestmark = pytest.mark.anyio
 
