@@ -20,7 +20,7 @@ ALL = [
     *_files("integration/admin", "heal_paths outage_log owner_notices"),
     *_files("integration/cli", "conflict_copies conflicts eject heal rebalance restore_out status"),
     *_files("integration/daemon", "events standby"),
-    *_files("integration/reload", "dropped_bricks reconfigure"),
+    *_files("integration/reloading", "dropped_bricks reconfigure"),
     *_files("integration/scenarios", "everyday_mistakes failing_pool_disks guarantees heal_after_outage keep"),
     *_files("integration/scenarios", "mirror_claims mirrored_pools pool_space read_only_pool_disks replica_counts"),
     *_files("integration/scenarios", "server_side_mirror trees unify_disks unify_moves unify_over_mirrors"),
