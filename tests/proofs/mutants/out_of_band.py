@@ -18,7 +18,7 @@ from volgraph.graph.xdata import OUT_OF_BAND
 from volgraph.testing.runtime.network import simulated
 from volgraph.testing.sweeps.injection import Fate, FateKind
 from volgraph.translators.cluster.afr import Afr
-from volgraph.translators.cluster.afr.blame.fops import DefaultFops
+from volgraph.translators.cluster.afr.blame.fops import BlameFops
 from volgraph.translators.cluster.afr.blame.heal import compare as comparing
 from volgraph.translators.cluster.afr.blame.heal import data as healing_contents
 from volgraph.translators.cluster.afr.blame.heal import entry as entry_heal
@@ -216,7 +216,7 @@ async def write_before_heal_of_edited_replica() -> None:
 
 
 def unlink_ignores_conflict() -> AbstractContextManager[object]:
-    return stub_async(DefaultFops, "_protect_versions")
+    return stub_async(BlameFops, "_protect_versions")
 
 
 async def create_conflict(one: MirrorClient) -> Fd:

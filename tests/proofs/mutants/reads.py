@@ -14,7 +14,7 @@ from volgraph.graph import ROOT_GFID, Acknowledged, Call, Entries, Fd, Gfid, Loc
 from volgraph.testing.sweeps.injection import failing
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr.blame import inspection
-from volgraph.translators.cluster.afr.blame.fops import DefaultFops
+from volgraph.translators.cluster.afr.blame.fops import BlameFops
 from volgraph.translators.cluster.afr.blame.read import inode_read, lookup
 from volgraph.translators.cluster.afr.blame.read.readdir import JoinedListing
 from volgraph.translators.cluster.afr.blame.reconcile.entry import DirEntry, Judging, Selection
@@ -35,10 +35,10 @@ async def set_mutual_blame(one: MirrorClient, gfid: Gfid, kind: Kind) -> None:
 
 
 def opens_without_quorum() -> AbstractContextManager[object]:
-    def opened(self: DefaultFops, outcomes: Any, good: Any) -> Acknowledged:
+    def opened(self: BlameFops, outcomes: Any, good: Any) -> Acknowledged:
         return next(outcome for outcome in outcomes if outcome.ok).reply  # type: ignore[no-any-return]
 
-    return mock.patch.object(DefaultFops, "_opened", opened)
+    return mock.patch.object(BlameFops, "_opened", opened)
 
 
 async def open_fails_on_majority() -> None:
@@ -310,7 +310,7 @@ async def read_unlinked_open_file() -> None:
 
 def listing_fails_over_with_same_offset() -> AbstractContextManager[object]:
     async def listed(
-        self: DefaultFops,
+        self: BlameFops,
         call: Call,
         fd: Fd,
         size: int,
@@ -319,7 +319,7 @@ def listing_fails_over_with_same_offset() -> AbstractContextManager[object]:
     ) -> Entries:
         return await inode_read.read(self._afr, call, fd, lambda child: ask(child, offset))
 
-    return mock.patch.object(DefaultFops, "_list", listed)
+    return mock.patch.object(BlameFops, "_list", listed)
 
 
 def complete_listing_cannot_resume() -> AbstractContextManager[object]:

@@ -66,7 +66,7 @@ from .txn.eager_lock import OpenTransactions
 from .txn.inode_write import WHOLE, DataWriter, Span, change_attributes, change_counters
 
 
-class DefaultFops(ProtocolFops):
+class BlameFops(ProtocolFops):
     def __init__(self, afr: BlameMirror, transactions: OpenTransactions) -> None:
         self._afr, self._transactions = afr, transactions
         self._data = DataWriter(afr, transactions)

@@ -10,7 +10,7 @@ from volgraph.graph.healing import Backlog, HealReport, HealRequest
 from ..mirror.assembly import Assembly
 from ..mirror.changelog import DEFAULT_DIRTY_KEY, Field
 from ..mirror.membership.clients import require_known_to_none
-from .fops import DefaultFops
+from .fops import BlameFops
 from .heal.daemon import HealDaemon
 from .heal.outdated import watch
 from .heal.repairs import CallerRepairs
@@ -28,7 +28,7 @@ lazy from .heal.lost_files import LostEntry, copies_elsewhere, lost_behind_serve
 class BlameProtocol(BlameState):
     """A change succeeds on a quorum, which blames the replicas that missed it. A heal follows the blame."""
 
-    fops: DefaultFops
+    fops: BlameFops
     healer: HealDaemon
     transactions: OpenTransactions
 
@@ -56,7 +56,7 @@ class BlameProtocol(BlameState):
         afr = self._afr
         self.listing_cache = ListingCache(afr.replicas, afr.seams.clock)
         self.eager_locks = self.transactions = OpenTransactions(afr)
-        self.fops = DefaultFops(afr, self.transactions)
+        self.fops = BlameFops(afr, self.transactions)
         self.healer = HealDaemon(afr)
         self.repairs = CallerRepairs(afr, self.healer.runner, self.healer.faults)
 

@@ -7,7 +7,7 @@ import pytest
 import volgraph
 from volgraph.graph import ROOT_GFID, Call, Loc
 from volgraph.translators import Afr, Memory
-from volgraph.translators.cluster.afr.blame.fops import DefaultFops
+from volgraph.translators.cluster.afr.blame.fops import BlameFops
 from volgraph.translators.cluster.afr.blame.txn.eager_lock import OpenTransactions
 from volgraph.translators.cluster.afr.mirror.protocol import ProtocolFops
 from volgraph.translators.cluster.afr.strict.fops import StrictFops
@@ -21,7 +21,7 @@ def bricks():
     return [Memory(name) for name in "abc"]
 
 
-@pytest.mark.parametrize("fops", [DefaultFops, StrictFops])
+@pytest.mark.parametrize("fops", [BlameFops, StrictFops])
 async def test_protocol_implements_every_fop_of_the_interface(fops):
     interface = {name for name in vars(ProtocolFops) if not name.startswith("_")}
 
@@ -30,7 +30,7 @@ async def test_protocol_implements_every_fop_of_the_interface(fops):
 
 
 async def test_strict_mirror_builds_no_writer_of_the_blame_rules(monkeypatch):
-    for writer in DefaultFops, OpenTransactions:
+    for writer in BlameFops, OpenTransactions:
         monkeypatch.setattr(writer, "__init__", None)
 
     async with volgraph.open(Afr("mirror", bricks(), strict_writes=True)) as vol:
