@@ -27,6 +27,15 @@ def test_readme_examples_run_exactly_as_printed(tmp_path: Path, monkeypatch: pyt
     assert re.search(r"^2 passed in ", output, re.MULTILINE)
 
 
+def test_planted_bug_is_found_with_the_printed_events(tmp_path: Path) -> None:
+    for kind, text in code_blocks("README.md"):
+        if kind == "python":
+            (tmp_path / text.split()[1]).write_text(text.replace("writer.put", "writer.write_bytes"))
+    (timeline,) = (text for kind, text in code_blocks("README.md") if kind == "text")
+
+    assert timeline in shell("! pytest -q test_counter.py -k put_survives", tmp_path)
+
+
 async def read_hello(brick):
     """Return the contents of /hello on one brick, or None if it is missing."""
     try:
