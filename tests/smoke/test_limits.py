@@ -27,6 +27,12 @@ def test_limits_are_labelled_and_the_worst_come_first(page):
     assert not re.search(r"^(- |#)", SECTIONS[page], re.MULTILINE), "every limit belongs in the table"
 
 
+def test_limits_page_opens_with_one_screen():
+    opening = (DOCS / "limits.md").read_text().partition("\n## ")[0]
+
+    assert len(opening.splitlines()) <= 24
+
+
 def test_limits_page_links_to_every_list():
     overview = (DOCS / "limits.md").read_text()
 
