@@ -16,7 +16,7 @@ from types import CoroutineType
 from typing import Any
 
 from ..errors import errno_of
-from ..features import NO_FEATURES, Compound, Features, PathQuery, Resolved, Resolver, Step
+from ..features import NO_FEATURES, Compound, Features, FopRequest, PathQuery, Resolved, Resolver
 from ..fops import FOPS
 from ..graph import retarget
 from ..helpers import below_change_reports
@@ -321,7 +321,7 @@ class Meter:
             counter.buckets[bisect_left(BOUNDS, seconds)] += 1
         return answer
 
-    def _compound(self, compound: Compound, steps: Sequence[Step]) -> Awaitable[Sequence[Any]]:
+    def _compound(self, compound: Compound, steps: Sequence[FopRequest]) -> Awaitable[Sequence[Any]]:
         """Count each step that ran under its own fop, with the latency of the whole request."""
         began = self._now()
         try:

@@ -62,7 +62,7 @@ class Violation(AssertionError):
 
 
 @attrs.frozen
-class Step:
+class RuleCall:
     """One step of a run: the name of a rule and its arguments. `step.args["path"]` is the path of a file operation."""
 
     rule: str
@@ -134,7 +134,7 @@ def step[**P](**strategies: Any) -> Callable[[Callable[Concatenate[Any, P], Awai
             arguments = dict(list(bound.arguments.items())[1:])
             if arguments.get("brick") is not None:
                 arguments["brick"] = self._choose(arguments["brick"])
-            self.steps.append(Step(method.__name__, arguments))
+            self.steps.append(RuleCall(method.__name__, arguments))
             self._replay_lines.append(str(self.steps[-1]))
             self.run(method(self, **arguments))  # type: ignore[call-arg]
             self.run(anyio.sleep(STEP_SECONDS))
@@ -166,9 +166,9 @@ class StackMachine(RuleBasedStateMachine):
     """
     durable: set[str]
     """The paths whose state in `model` must survive a power loss."""
-    steps: list[Step]
+    steps: list[RuleCall]
     """All steps so far."""
-    acknowledged: list[Step]
+    acknowledged: list[RuleCall]
     """The changes and fsyncs that succeeded, in order."""
     bricks: dict[str, Brick]
     """The bricks, by name."""

@@ -17,7 +17,7 @@ from volgraph.translators import Client, Posix, Server
 from volgraph.translators.cluster.afr.blame.heal import batch
 from volgraph.translators.cluster.afr.blame.heal.entry import RULE_TEXTS
 from volgraph.translators.cluster.afr.blame.reconcile.entry import Rule
-from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
+from volgraph.translators.cluster.afr.mirror.heal.decisions import HealStep
 
 pytestmark = pytest.mark.anyio
 
@@ -182,7 +182,7 @@ async def test_disabled_level_costs_no_fop(caplog):
     caplog.set_level(logging.INFO, "volgraph.afr")
     async with mirror() as bench:
         afr, moment = afr_of(bench), bench.fop_counts()
-        afr.heal_log.record(Step.FILL_DATA, Loc(afr.seams.new_gfid()), [1], [0], "rule")
+        afr.heal_log.record(HealStep.FILL_DATA, Loc(afr.seams.new_gfid()), [1], [0], "rule")
         await afr.heal_log.flush()
         assert bench.fops_since(moment) == [[], []]
 
@@ -193,7 +193,7 @@ async def test_object_without_path_is_logged_by_gfid(caplog, closes_first):
     async with mirror() as bench:
         afr = afr_of(bench)
         gfid = afr.seams.new_gfid()
-        afr.heal_log.record(Step.OVERWRITE_DATA, Loc(gfid), [1], [0], "rule")
+        afr.heal_log.record(HealStep.OVERWRITE_DATA, Loc(gfid), [1], [0], "rule")
         if not closes_first:
             await afr.heal_log.flush()
     (line,) = lines(caplog)

@@ -168,8 +168,8 @@ async def test_heal_copies_new_and_removed_names_in_slices(examined, verify):
 
 
 async def test_slices_move_subdirectories_without_listing_again(monkeypatch):
-    listings, begin = [], name_slices.Listing.__init__
-    monkeypatch.setattr(name_slices.Listing, "__init__", lambda *args: listings.append(begin(*args)))
+    listings, begin = [], name_slices.ListingDiff.__init__
+    monkeypatch.setattr(name_slices.ListingDiff, "__init__", lambda *args: listings.append(begin(*args)))
     async with strict_volume() as s:
         await fill(s.vol)
         for number in range(12):

@@ -9,13 +9,13 @@ from tests.support.models.stacks import STACKS, Bricks, compare_as_user, going_o
 from tests.support.rules import blame_mirror
 from tests.support.storage.unprivileged import user_directory
 from volgraph import testing
-from volgraph.testing.model.steps import Step
+from volgraph.testing.model.steps import ModelStep
 from volgraph.translators import Afr, Memory
 
 LONG = b"long" * 64
 """A name that is one byte too long."""
 
-AS_ANY_USER: dict[str, list[Step]] = {
+AS_ANY_USER: dict[str, list[ModelStep]] = {
     "create with trailing slash through symlink to overlong name": [
         ("mkdir", b"d", 0o755),
         ("symlink", b"../" + LONG, b"d/b"),
@@ -77,7 +77,7 @@ AS_ANY_USER: dict[str, list[Step]] = {
     ],
 }
 
-ORDINARY_USER: dict[str, list[Step]] = {
+ORDINARY_USER: dict[str, list[ModelStep]] = {
     "trailing dot in unsearchable directory": [
         ("mkdir", b"a", 0o400),
         ("lstat", b"a/."),
@@ -113,7 +113,7 @@ ORDINARY_USER: dict[str, list[Step]] = {
     ],
 }
 
-REPLICA_FAILS: dict[str, list[Step]] = {
+REPLICA_FAILS: dict[str, list[ModelStep]] = {
     "in the middle of a listing": [
         ("mknod", b"f", 0o600, 0),
         ("link", b"f", b"n" * 255),

@@ -20,7 +20,7 @@ from tests.support.strict_stacks import strict_volume
 from volgraph.graph import Translator
 from volgraph.testing.model.rules import LeftOut, shown
 from volgraph.testing.model.runner import Runner, Tally, find_difference
-from volgraph.testing.model.steps import Step
+from volgraph.testing.model.steps import ModelStep
 from volgraph.testing.sweeps.injection import OK, REQUEST_LOST, Fate, FaultInjector, Moment
 from volgraph.translators import Afr, Index, Locks, Memory, Posix, Trace, Unify
 
@@ -87,7 +87,7 @@ def compare_stack(
     steps: int,
     seed: int | None,
     directory: Callable[[], Path] | None = None,
-    replay: Iterable[Step] | None = None,
+    replay: Iterable[ModelStep] | None = None,
 ) -> Tally:
     """Run about `steps` random steps, or those of `replay`, on a stack and a directory. Assert that they agree.
 

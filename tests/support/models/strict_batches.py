@@ -16,7 +16,7 @@ import attrs
 from tests.support.models.strict_object import REPLICAS, SPOILED_MAJORITY, Disk, Model
 from tests.support.models.strict_object_search import Clause, exhaust, two_terms, walk
 from volgraph.translators.cluster.afr.strict import rules
-from volgraph.translators.cluster.afr.strict.rules import Action, Record, Step, plan_batch
+from volgraph.translators.cluster.afr.strict.rules import Action, Record, TermStep, plan_batch
 
 COUNTEREXAMPLES = Path(__file__).with_name("strict_batches_counterexamples.txt")
 """A line `clause: schedule` for each clause, which CI replays. The option --record rewrites the file."""
@@ -110,7 +110,7 @@ class BatchModel(Model):
 
 def stamp_together(replicas, sinks, unflagged):
     first, (overwrite, _), _ = plan_batch(replicas, sinks, unflagged)
-    return [first, [overwrite], [Step(Action.STAMP, frozenset(replicas))]]
+    return [first, [overwrite], [TermStep(Action.STAMP, frozenset(replicas))]]
 
 
 def without_steps(*actions):
@@ -121,7 +121,11 @@ def fill_in_present_term(replicas, sinks, unflagged):
     """Leave the current copies alone."""
     if not unflagged:
         return plan_batch(replicas, sinks, unflagged)
-    return [[Step(Action.FLAG, sinks)], [Step(Action.OVERWRITE, sinks)], plan_batch(replicas, sinks, unflagged)[-1]]
+    return [
+        [TermStep(Action.FLAG, sinks)],
+        [TermStep(Action.OVERWRITE, sinks)],
+        plan_batch(replicas, sinks, unflagged)[-1],
+    ]
 
 
 PLAIN, POWER = BatchModel(), BatchModel(power=True)

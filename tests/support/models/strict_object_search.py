@@ -19,7 +19,15 @@ from tests.support.models.strict_object import WRITERS, Model
 from tests.support.models.strict_object_calls import CallModel
 from tests.support.models.strict_object_reads import READS, ReadModel
 from volgraph.translators.cluster.afr.strict import rules
-from volgraph.translators.cluster.afr.strict.rules import Action, Step, is_clean, next_term, plan_term, sources, syncs
+from volgraph.translators.cluster.afr.strict.rules import (
+    Action,
+    TermStep,
+    is_clean,
+    next_term,
+    plan_term,
+    sources,
+    syncs,
+)
 from volgraph.translators.storage.strict.parking import Request
 
 WALK_STEPS = 500
@@ -153,7 +161,7 @@ def plan_without(action):
 
 
 def plan_all_sinks_together(copies, sinks, unflagged):
-    together = [Step(action, frozenset(sinks)) for action in (Action.FLAG, Action.OVERWRITE, Action.STAMP)]
+    together = [TermStep(action, frozenset(sinks)) for action in (Action.FLAG, Action.OVERWRITE, Action.STAMP)]
     return plan_term(copies, sinks)[:2] + together
 
 

@@ -138,7 +138,7 @@ async def test_new_listing_sees_new_entry_while_old_one_continues():
 def test_oldest_listings_are_forgotten_but_never_the_latest_two(monkeypatch):
     monkeypatch.setattr(readdir, "REMEMBERED_MAX", 3 * (readdir.LISTING_OVERHEAD + 4))
     recent = readdir.RecentListings()
-    listings = [readdir.Listing(Gfid(bytes([number]) * 16), None, dirents=[b""] * 4) for number in range(4)]
+    listings = [readdir.ListingPass(Gfid(bytes([number]) * 16), None, dirents=[b""] * 4) for number in range(4)]
     for listing in (*listings, listings[3]):
         recent.store(listing)
     assert [recent.find(each.directory, 0) for each in listings] == [None, *listings[1:]]

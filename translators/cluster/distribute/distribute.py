@@ -84,7 +84,7 @@ from .layout import RSYNC_NAMES, FreeSpace, child_for
 from .locks import InnerLocks
 from .lookup import find, found_by_gfid, hinted_lookup, place_of
 from .members import OWN_PREFIX, Children, are_offline
-from .readdir import PAGE_BYTES, Listing
+from .readdir import PAGE_BYTES, MergedListing
 
 INITIAL_STATE_SECONDS = 10.0
 """How long a distribute waits for every child to report up or down before it reports its own state to its parents."""
@@ -397,7 +397,7 @@ class Distribute(Translator, Placed, HashesNames):
         lacking = [outcome.child for outcome in outcomes if outcome.errno in ABSENT]
         if refused or not on:
             return reply_of_all(refused or outcomes)
-        fd.slots[self] = Listing(self.dht, on, lacking)
+        fd.slots[self] = MergedListing(self.dht, on, lacking)
         return next(outcome.reply for outcome in outcomes if outcome.ok)
 
     def readdir(self, call: Call, fd: Fd, size: int, offset: int) -> Awaitable[Entries]:
@@ -407,9 +407,9 @@ class Distribute(Translator, Placed, HashesNames):
         return self._list(call, fd, size, offset, plus=True)
 
     async def _list(self, call: Call, fd: Fd, size: int, offset: int, *, plus: bool) -> Entries:
-        if not isinstance(fd.slots.get(self), Listing):
+        if not isinstance(fd.slots.get(self), MergedListing):
             await self.opendir(call, Loc(fd.gfid), fd)
-        listing: Listing = fd.slots[self]
+        listing: MergedListing = fd.slots[self]
         return await listing.page(call, fd, size, offset, plus=plus)
 
     async def fsyncdir(self, call: Call, fd: Fd, datasync: int = 0) -> Acknowledged:

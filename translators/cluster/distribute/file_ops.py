@@ -290,7 +290,7 @@ def places_of_fd(children: Children, fd: Fd) -> Sequence[Translator]:
 
 
 def _state_of(children: Children, target: Loc | Fd) -> Opened | None:
-    """Return the state of an open file, or None. An open directory has a `Listing` in its slot, and yields None."""
+    """Return the state of an open file, or None. An open directory, whose slot has a `MergedListing`, has none."""
     state = target.slots.get(children.node) if isinstance(target, Fd) else None
     return state if isinstance(state, Opened) else None
 

@@ -78,7 +78,7 @@ async def _duplicates(coming: Collection[ReplyFuture[Entries]]) -> dict[bytes, l
     return duplicates
 
 
-class Listing:
+class MergedListing:
     """The state of one open directory. Offsets are entry sequence numbers, as each child has its own offsets."""
 
     def __init__(self, children: Children, on: Sequence[Translator], lacking: Collection[Translator]) -> None:

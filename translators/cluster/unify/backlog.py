@@ -169,7 +169,7 @@ async def record_filled(members: Members, gfid: Gfid, data_child: Translator, ia
 
 NO_NAME = Loc()
 
-type Step = Callable[[], Awaitable[None]]
+type StepHook = Callable[[], Awaitable[None]]
 """Called between two entries to let other tasks run. It raises to stop the job."""
 
 ATTEMPTS_MAX = 5
@@ -268,7 +268,7 @@ async def backlog_directory(members: Members) -> Gfid:
 
 
 async def read_backlog(
-    members: Members, directory: Gfid, gfid: Gfid | None = None, step: Step = checkpoint
+    members: Members, directory: Gfid, gfid: Gfid | None = None, step: StepHook = checkpoint
 ) -> dict[bytes, BacklogEntry]:
     """Return the backlog entries by file name: all of them, or only those for `gfid`."""
     found: dict[bytes, BacklogEntry] = {}
@@ -438,7 +438,7 @@ CLOSING_SECONDS = 2.0
 """How long a replay may delay the closing of the graph. The next start or heal replays the rest."""
 
 
-def _until_closing(members: Members) -> Step:
+def _until_closing(members: Members) -> StepHook:
     """Return a step that raises ENOTCONN once the graph has been closing for `CLOSING_SECONDS`."""
     deadline = math.inf
 
@@ -454,7 +454,7 @@ def _until_closing(members: Members) -> Step:
     return step
 
 
-async def replay_backlog(members: Members, step: Step | None = None) -> int:
+async def replay_backlog(members: Members, step: StepHook | None = None) -> int:
     """Replay the backlog of every online child. Return the number of entries that remain.
 
     This takes several passes: a directory can be removed only after the files in it, and a file can be moved into a

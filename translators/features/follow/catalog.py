@@ -154,7 +154,7 @@ class Row(NamedTuple):
         return is_alike and (is_untouched or bool(self.suspect))  # a chmod or a rename does not clear a suspicion
 
 
-class Listing(IntEnum):
+class ListingState(IntEnum):
     """The state of a directory in `tree`."""
 
     DONE = 0
@@ -247,7 +247,7 @@ class Catalog:
         """Yield the path of each entry of a directory, and the stamp of its last `set_entry`."""
         return self._pages("SELECT path, stamp FROM tree", "parent = ?", directory)
 
-    def set_entry(self, entry: Entry, listing: Listing | None = Listing.DONE) -> None:
+    def set_entry(self, entry: Entry, listing: ListingState | None = ListingState.DONE) -> None:
         """Add or replace an entry. With None, a directory keeps its listing state."""
         if listing is None:
             (listing,) = self.one("SELECT listing FROM tree WHERE path = ?", entry.path)
@@ -257,14 +257,16 @@ class Catalog:
     def drop_entry(self, path: bytes) -> None:
         self.run("DELETE FROM tree WHERE path = ?", (path,))
 
-    def set_listing(self, path: bytes, listing: Listing) -> None:
+    def set_listing(self, path: bytes, listing: ListingState) -> None:
         self.run("UPDATE tree SET listing = ? WHERE path = ?", (int(listing), path))
 
     def end_listing(self, path: bytes) -> None:
         """Note that a directory has been listed, unless one of its entries has failed."""
-        self.run(f"UPDATE tree SET listing = {Listing.DONE} WHERE path = ? AND listing = {Listing.DUE}", (path,))
+        self.run(
+            f"UPDATE tree SET listing = {ListingState.DONE} WHERE path = ? AND listing = {ListingState.DUE}", (path,)
+        )
 
-    def next_directory(self, listing: Listing) -> Entry | None:
+    def next_directory(self, listing: ListingState) -> Entry | None:
         found = self.one(f"{self._ENTRIES} WHERE listing > 0 AND listing = ? LIMIT 1", int(listing))
         return found and Entry(*found)
 

@@ -10,7 +10,7 @@ from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Gfid, Iatt, Translator
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.staging import STAGED_GLOB
 
-from .catalog import Catalog, Entry, Listing
+from .catalog import Catalog, Entry, ListingState
 from .changes import Changed, Changes
 from .helpers import joined, list_directory, look_up, name_of, paced, parent_of, reason_of
 from .store import text_of
@@ -45,7 +45,7 @@ class Scanner:
     @property
     def is_complete(self) -> bool:
         """Whether every directory has been listed, and every change that was taken has been looked at."""
-        has_work = self._root_is_due or self._batch or self._catalog.next_directory(Listing.DUE)
+        has_work = self._root_is_due or self._batch or self._catalog.next_directory(ListingState.DUE)
         return not (has_work or self.failure)
 
     def start_over(self) -> None:
@@ -59,15 +59,15 @@ class Scanner:
         if not self._batch:
             self._batch_since = self._changes.since or self._now()
         self._batch |= self._changes.take()
-        while failed := catalog.next_directory(Listing.FAILED):
-            catalog.set_listing(failed.path, Listing.DUE)
+        while failed := catalog.next_directory(ListingState.FAILED):
+            catalog.set_listing(failed.path, ListingState.DUE)
         if self._root_is_due:
             await self._found(b"", (await self._child.lookup(self._call, ROOT_LOC)).iatt, None, relist=True)
             self._root_is_due = False
         async for changed in paced(tuple(self._batch), 20):
             await self._look_at(*changed)
             self._batch.remove(changed)
-        while directory := catalog.next_directory(Listing.DUE):
+        while directory := catalog.next_directory(ListingState.DUE):
             await self._list(directory)
 
     def _now(self) -> int:
@@ -102,7 +102,7 @@ class Scanner:
 
     def _fail(self, directory: bytes, path: bytes, error: OSError) -> None:
         self.failure = self.failure or f"cannot scan /{text_of(path)}: {reason_of(error)}"
-        self._catalog.set_listing(directory, Listing.FAILED)
+        self._catalog.set_listing(directory, ListingState.FAILED)
 
     async def _list(self, directory: Entry) -> None:
         catalog, began = self._catalog, self._catalog.next_stamp()
@@ -131,7 +131,7 @@ class Scanner:
         is_known = old is not None and old.gfid == new.gfid
         if old is not None and old.is_dir and not is_known:
             await self._drop(path)
-        listing = Listing.DONE if not new.is_dir else Listing.DUE if relist or not is_known else None
+        listing = ListingState.DONE if not new.is_dir else ListingState.DUE if relist or not is_known else None
         self._catalog.set_entry(new, listing)
         if changed_at is not None:
             self._catalog.mark(path, new, changed_at, forced=True)
@@ -157,7 +157,7 @@ class Scanner:
         if (top := catalog.entry(path)) is None:
             return
         if top.is_dir:
-            catalog.set_listing(path, Listing.DUE)  # in case this is cancelled, and the directory comes back
+            catalog.set_listing(path, ListingState.DUE)  # in case this is cancelled, and the directory comes back
         async for entry in paced(chain(catalog.entries_below(path), [top])):
             catalog.drop_entry(entry.path)
             catalog.mark(entry.path, None, self._now())

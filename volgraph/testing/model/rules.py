@@ -18,8 +18,8 @@ from volgraph.graph import host
 from .._common import refusal_hints
 from ..payloads import as_source, excerpts
 from .reference import SEEKS, PlainDirectory, Seen
-from .steps import OPERATIONS, Step
-from .subject import Listing, StackedDirectory
+from .steps import OPERATIONS, ModelStep
+from .subject import OpenListing, StackedDirectory
 
 OPTIONAL = ("reserve", "punch", "zero", "copy", "seek")
 """Operations that a stack may reject. The step is then skipped on both sides.
@@ -142,7 +142,7 @@ class Outcome:
         return host.errorcode.get(self.code, str(self.code)) if self.code else _short(self.value)
 
 
-def judge(step: Step, plain: Outcome, stack: Outcome) -> None:
+def judge(step: ModelStep, plain: Outcome, stack: Outcome) -> None:
     """Raise `Differs` unless the two outcomes are equal or are allowed to differ."""
     if plain == stack:
         return
@@ -155,18 +155,18 @@ def judge(step: Step, plain: Outcome, stack: Outcome) -> None:
     raise Differs("\n".join([difference, *refusal_hints([stack.code])]))
 
 
-def _fits(allowed: Allowed, step: Step, plain: int, stack: int) -> bool:
+def _fits(allowed: Allowed, step: ModelStep, plain: int, stack: int) -> bool:
     return (
         (not allowed.operations or step[0] in allowed.operations) and plain in allowed.plain and stack in allowed.stack
     )
 
 
-def may_be_ignored(step: Step, directory: PlainDirectory) -> bool:
+def may_be_ignored(step: ModelStep, directory: PlainDirectory) -> bool:
     """Return whether a step punches a hole beyond the end. That need not update the mtime or clear set-id bits."""
     return step[0] == "punch" and step[1] in directory.files and step[2] >= os.fstat(directory.fd(step[1])).st_size
 
 
-def judge_seek(step: Step, plain: Outcome, stack: Outcome, directory: PlainDirectory) -> None:
+def judge_seek(step: ModelStep, plain: Outcome, stack: Outcome, directory: PlainDirectory) -> None:
     """Check the result of a SEEK_DATA or SEEK_HOLE.
 
     The two file systems may track holes at different granularities, so the stack's result need only be consistent with
@@ -208,14 +208,14 @@ def judge_listings(plain: PlainDirectory, stack: StackedDirectory, steady: dict[
             _judge_listing(listing, steady[number])
 
 
-def _judge_listing(listing: Listing, steady: Entries) -> None:
+def _judge_listing(listing: OpenListing, steady: Entries) -> None:
     times = Counter(listing.names)
     wrong = {name: times[name] for name, _ in steady if times[name] != 1}
     if wrong:
         raise Differs(f"a listing must show each unchanged name once, but the counts are: {wrong}")
 
 
-def shown(step: Step) -> str:
+def shown(step: ModelStep) -> str:
     """Format a step as Python source."""
     return f"({', '.join(map(_short, step))}{',' if len(step) == 1 else ''})"
 

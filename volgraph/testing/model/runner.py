@@ -55,9 +55,9 @@ from .steps import (
     SLOTS,
     STEPS_OF_A_PLAN,
     WHERE_OWNERS_COUNT,
+    ModelStep,
     Plan,
     Scene,
-    Step,
     plans,
 )
 from .subject import StackedDirectory
@@ -103,7 +103,7 @@ class Machine:
     tally: Tally
     left_out: LeftOut
     allowed_errors: frozenset[int] = frozenset()
-    history: list[Step] = attrs.field(factory=list)
+    history: list[ModelStep] = attrs.field(factory=list)
     possible: list[str] = attrs.field(factory=list)
     owner_counts: bool = True
     """Whether the stack enforces permissions on an unprivileged user as the kernel does."""
@@ -169,7 +169,7 @@ class Machine:
 
     # --- one step ----------------------------------------------------------------------------------------------------
 
-    async def make(self, step: Step) -> None:
+    async def make(self, step: ModelStep) -> None:
         if step[0] in self.left_out.reasons or self._must_skip(step):
             return
         self.history.append(step)
@@ -201,7 +201,7 @@ class Machine:
         if before.mtime_ns is not None:
             self.plain.futime(slot, before.mtime_ns, before.mtime_ns)
 
-    async def _refused(self, step: Step) -> None:
+    async def _refused(self, step: ModelStep) -> None:
         """Skip a step on the directory. Raise `PartiallyApplied` if the stack may have applied some of its fops."""
         self.tally.refused[step[0]] += 1
         if step[0] == "makedirs":
@@ -215,7 +215,7 @@ class Machine:
         except Differs:
             raise PartiallyApplied from None
 
-    async def _judge(self, step: Step, plain: Outcome, stack: Outcome) -> None:
+    async def _judge(self, step: ModelStep, plain: Outcome, stack: Outcome) -> None:
         if step[0] == "seek" and SEEKS[step[3]] in (host.SEEK_DATA, host.SEEK_HOLE) and step[1] in self.plain.files:
             judge_seek(step, plain, stack, self.plain)
             self.plain.seek(step[1], 0, 0)
@@ -223,7 +223,7 @@ class Machine:
         else:
             judge(step, plain, stack)
 
-    async def _on_stack(self, step: Step) -> Outcome:
+    async def _on_stack(self, step: ModelStep) -> Outcome:
         try:
             return self._outcome(step, await getattr(self.stack, step[0])(*step[1:]))
         except OSError as error:
@@ -231,13 +231,13 @@ class Machine:
         except Exception as error:
             raise Differs(f"{shown(step)}: the stack raised {error!r}") from error
 
-    def _on_plain(self, step: Step) -> Outcome:
+    def _on_plain(self, step: ModelStep) -> Outcome:
         try:
             return self._outcome(step, getattr(self.plain, step[0])(*step[1:]))
         except OSError as error:
             return Outcome(code=error.errno or -1)
 
-    def _outcome(self, step: Step, value: Any) -> Outcome:
+    def _outcome(self, step: ModelStep, value: Any) -> Outcome:
         """Return a step's outcome without the parts that are excluded from comparison."""
         if not self.left_out.reasons:
             return Outcome(value)
@@ -245,7 +245,7 @@ class Machine:
             value = self.left_out.of_the_root(value)
         return Outcome(self.left_out.compared(value))
 
-    def _must_skip(self, step: Step) -> bool:
+    def _must_skip(self, step: ModelStep) -> bool:
         """Return whether the step must be skipped.
 
         That is the case if a path leaves the directory (a volume has nothing above its root), enters a brick's internal
@@ -279,7 +279,7 @@ class Machine:
 
     # --- comparing ----------------------------------------------------------------------------------------------------
 
-    async def _compare_around(self, step: Step) -> None:
+    async def _compare_around(self, step: ModelStep) -> None:
         """Compare the objects that a step names, and their parent directories.
 
         For open files, also compare the contents: a stack that caches reads must invalidate them after a change.
@@ -339,7 +339,7 @@ READ_ONLY = frozenset(("stat", "lstat", "readlink", "access", "statvfs", "read_b
 READ_ONLY |= {"list_start", "list_more", "getxattr", "listxattr", "close", "pread", "read", "seek", "fstat", "fsync"}
 
 
-def _paths_of(step: Step) -> tuple[bytes, ...]:
+def _paths_of(step: ModelStep) -> tuple[bytes, ...]:
     if step[0] in WITHOUT_A_PATH:
         return ()
     if step[0] in PATH_IS_SECOND:
@@ -424,7 +424,7 @@ def check_against_directory(
     return runner.tally
 
 
-def _parse(source: str) -> list[Step]:
+def _parse(source: str) -> list[ModelStep]:
     """Evaluate the steps that a failure printed. They abbreviate long values by expressions."""
     __tracebackhide__ = True
     try:
@@ -436,13 +436,13 @@ def _parse(source: str) -> list[Step]:
     raise ValueError(f"replay: {source!r:.80} is not a list of steps, such as \"[('mkdir', b'a', 0o755)]\"")
 
 
-def find_difference(runner: Runner, steps: int, seed: int | None) -> tuple[list[Step], Differs | None]:
+def find_difference(runner: Runner, steps: int, seed: int | None) -> tuple[list[ModelStep], Differs | None]:
     """Run about `steps` random steps. Return the fewest steps found that cause a difference, and that difference.
 
     If `seed` is None, the Hypothesis profile chooses it.
     """
     __tracebackhide__ = True
-    found: list[tuple[list[Step], Differs]] = []
+    found: list[tuple[list[ModelStep], Differs]] = []
 
     def play(plan: Plan) -> None:
         """Record a difference without failing the example, because `_shortest` does the shrinking, not Hypothesis."""
@@ -465,7 +465,7 @@ def find_difference(runner: Runner, steps: int, seed: int | None) -> tuple[list[
     return _shortest(runner, *found[0]) if found else ([], None)
 
 
-def _shortest(runner: Runner, history: list[Step], differs: Differs) -> tuple[list[Step], Differs]:
+def _shortest(runner: Runner, history: list[ModelStep], differs: Differs) -> tuple[list[ModelStep], Differs]:
     """Remove steps, first in large chunks and then one by one, as long as a difference remains."""
     shortest, size, left = history, len(history) // 2, REPLAYS_MAX
     while size and left:
@@ -501,15 +501,17 @@ class Runner:
         host.require_linux("the comparison with a real directory", "use check_translator, which runs the other checks")
         self.tally = Tally(left_out=self.left_out.reasons)
 
-    def run_steps(self, steps: Iterable[Step]) -> tuple[list[Step], Differs | None]:
+    def run_steps(self, steps: Iterable[ModelStep]) -> tuple[list[ModelStep], Differs | None]:
         return self.run(lambda machine: iter(steps))
 
-    def run(self, source: Callable[[Machine], Iterator[Step]]) -> tuple[list[Step], Differs | None]:
+    def run(self, source: Callable[[Machine], Iterator[ModelStep]]) -> tuple[list[ModelStep], Differs | None]:
         """Return the steps that ran, and the difference that stopped them, if any."""
         with _removed(self.directory()) as root, _umask(0o022), outside_loop():
             return anyio.run(self._run, host.fsencode(root), source, backend=self.backend)
 
-    async def _run(self, root: bytes, source: Callable[[Machine], Iterator[Step]]) -> tuple[list[Step], Differs | None]:
+    async def _run(
+        self, root: bytes, source: Callable[[Machine], Iterator[ModelStep]]
+    ) -> tuple[list[ModelStep], Differs | None]:
         plain = PlainDirectory(root)
         differs: Differs | None = None
         async with open_volume(self.make()) as volume:

@@ -18,7 +18,7 @@ from volgraph.graph import host
 
 from ..payloads import payload
 
-type Step = tuple[Any, ...]
+type ModelStep = tuple[Any, ...]
 
 NAMES = (
     b"a",
@@ -151,7 +151,7 @@ class Dice:
         return self.pick((True, True, False))
 
 
-def _mknod(dice: Dice) -> Step:
+def _mknod(dice: Dice) -> ModelStep:
     kinds = [(kind, 0) for kind in KINDS]
     if dice.scene.devices:
         kinds += DEVICES
@@ -159,12 +159,12 @@ def _mknod(dice: Dice) -> Step:
     return dice.beside(), kind | dice.pick(dice.scene.modes), rdev
 
 
-def _makedirs(dice: Dice) -> Step:
+def _makedirs(dice: Dice) -> ModelStep:
     names = [dice.pick(dice.scene.names) for _ in range(6)]
     return (dice.pick((b"/".join(names[:3]), b"/".join(names))),)
 
 
-def _chown(dice: Dice) -> Step:
+def _chown(dice: Dice) -> ModelStep:
     """Draw a chown that sets at least one of uid and gid.
 
     With neither, the kernel still clears the set-user-ID bit, whereas the fop does nothing.
@@ -177,7 +177,7 @@ def _length(dice: Dice) -> int:
     return dice.pick((1, 100, 4096, 8192, 70_000, 0))
 
 
-_DRAWN: dict[str, Callable[[Dice], Step]] = {
+_DRAWN: dict[str, Callable[[Dice], ModelStep]] = {
     "mkdir": lambda dice: (dice.beside(), dice.pick(dice.scene.modes)),
     "open": lambda dice: (
         dice.pick(range(SLOTS)),
@@ -273,7 +273,7 @@ class Plan:
         used = {each for number, each in enumerate(OPERATIONS) if self.use >> number & 1}
         return [each for each in possible if _FIRST_OF.get(each, each) in used or each in ALWAYS]
 
-    def play(self, possible: Sequence[str], scene: Callable[[], Scene]) -> Iterator[Step]:
+    def play(self, possible: Sequence[str], scene: Callable[[], Scene]) -> Iterator[ModelStep]:
         """Yield the steps. Each is chosen just before it runs."""
         operations = self.operations(possible)
         for drawn in self.steps:

@@ -15,7 +15,7 @@ from .reference import SEEKS, Seen, sane, seen
 
 
 @attrs.define
-class Listing:
+class OpenListing:
     """A directory listing in progress: the next offset, and the names read so far."""
 
     fd: Fd
@@ -34,7 +34,7 @@ class StackedDirectory:
 
     volume: Volume
     files: dict[int, File] = attrs.field(factory=dict)
-    streams: dict[int, Listing] = attrs.field(factory=dict)
+    streams: dict[int, OpenListing] = attrs.field(factory=dict)
 
     @property
     def _caller(self) -> Any:
@@ -78,10 +78,10 @@ class StackedDirectory:
         found = await self.volume._paths.find(place(path))
         self.streams[stream] = await self._listing(found.found.gfid)
 
-    async def _listing(self, gfid: Gfid) -> Listing:
+    async def _listing(self, gfid: Gfid) -> OpenListing:
         fd = Fd(gfid, os.O_RDONLY | host.O_DIRECTORY, is_dir=True)
         await self._caller.wind(self._caller.top.opendir, self._caller.call, Loc(gfid), fd)
-        return Listing(fd)
+        return OpenListing(fd)
 
     async def list_more(self, stream: int, size: int) -> None:
         """Read the next batch of a listing.
@@ -102,7 +102,7 @@ class StackedDirectory:
             self._caller.top.release(listing.fd)
             await self._list(again, size)
 
-    async def _list(self, listing: Listing, size: int) -> None:
+    async def _list(self, listing: OpenListing, size: int) -> None:
         reply = await self._caller.wind(self._caller.top.readdir, self._caller.call, listing.fd, size, listing.offset)
         listing.names += [entry.name for entry in reply.entries if entry.name not in (b".", b"..")]
         listing.end = reply.end or not reply.entries

@@ -28,7 +28,7 @@ from .transcript import NO_THREADS, STEPS_MAX, SimDeadlock, SimLivelock, Transcr
 lazy from . import trio_loop
 lazy from .trio_loop import run_on_trio, suspended
 
-type Step = tuple[int, int, asyncio.Handle]
+type QueuedHandle = tuple[int, int, asyncio.Handle]
 
 BACKENDS = ("asyncio", "trio")
 TURNS_MAX = 100_000
@@ -145,7 +145,7 @@ class SimLoop(SocketlessLoop):
         self._transcript = transcript or Transcript()
         self._timers: list[tuple[float, int, asyncio.TimerHandle]] = []
         self._timers_set = count()
-        self._steps: list[Step] = []
+        self._steps: list[QueuedHandle] = []
         self._steps_seen = 0
         self._numbers: WeakKeyDictionary[asyncio.Task[Any], int] = WeakKeyDictionary()
         self._numbers_given = 0

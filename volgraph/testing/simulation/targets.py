@@ -47,7 +47,7 @@ NEARBY_CALLS = 200
 
 
 @attrs.frozen
-class Step:
+class ObservedStep:
     moment: Moment
     """It has a site."""
     call: Event
@@ -67,11 +67,11 @@ class Activity:
     requests: int = 0
     """Those that the servers have received in the whole run."""
     latest_calls: dict[str, Event] = attrs.field(factory=dict)
-    _steps: dict[tuple[Event, str, int], Step] = attrs.field(factory=dict)
+    _steps: dict[tuple[Event, str, int], ObservedStep] = attrs.field(factory=dict)
     _arrivals: Counter[tuple[Event, str]] = attrs.field(factory=Counter)
 
     @property
-    def steps(self) -> Collection[Step]:
+    def steps(self) -> Collection[ObservedStep]:
         return self._steps.values()
 
     def add(self, client: str, unit: str, call: Event | None) -> Moment:
@@ -84,7 +84,7 @@ class Activity:
     def is_step(self, moment: Moment) -> bool:
         return moment.unit == CALL or (moment.unit in CHANGES and moment.client in self.latest_calls)
 
-    def add_step(self, step: Step, servers: int) -> Moment:
+    def add_step(self, step: ObservedStep, servers: int) -> Moment:
         """Give a step its site. Of the arrivals of one change, keep the last; it need not go to all servers."""
         plain, call = step.moment, step.call
         self.counts[key := (plain.client, plain.unit, call.site)] += 1
@@ -186,7 +186,7 @@ class Targets:
     def _allowed(self, kinds: Sequence[str]) -> list[str]:
         return [kind for kind in kinds if kind in self._space.kinds]
 
-    def _target(self, seed: int, step: Step, fault: ScheduledFault, rank: Rank, group: str) -> Target:
+    def _target(self, seed: int, step: ObservedStep, fault: ScheduledFault, rank: Rank, group: str) -> Target:
         rank = max(rank, Rank.SECOND_FAULT) if step.earlier_faults else rank
         return Target(Schedule(seed, step.earlier_faults), fault, rank, [(group, step.moment.unit, step.moment.site)])
 
@@ -265,7 +265,7 @@ class Targets:
             if step.moment.unit == CALL and ((HOLD, CALL, step.moment.site), None) not in self._seen:
                 yield from self._hold(seed, step, first, calls[:NEARBY_CALLS])
 
-    def _hold(self, seed: int, step: Step, activity: Activity, others: Sequence[Event]) -> Iterator[Target]:
+    def _hold(self, seed: int, step: ObservedStep, activity: Activity, others: Sequence[Event]) -> Iterator[Target]:
         call = step.call
         if not (rivals := sum(map(call.is_rival_of, others))):
             return

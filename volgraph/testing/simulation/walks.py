@@ -29,7 +29,7 @@ from .scene import DESTROYED, ERASURES, OF_CONNECTIONS, OPERATIONS, RETRIES, UNL
 from .stage import Played, Stage
 
 
-class Step(Enum):
+class Disruption(Enum):
     LAG = auto()
     """Some replicas miss one operation, or many."""
     CUT = auto()
@@ -40,12 +40,12 @@ class Step(Enum):
     """A call is held while other operations run."""
 
 
-FIRST_STEPS = {Step.CUT: 5.0, Step.LAG: 2.2, Step.FAIL: 1.6, Step.HOLD: 1.2}
-NEXT_STEPS: dict[Step, dict[Step | None, float]] = {
-    Step.CUT: {Step.CUT: 6.4, Step.LAG: 1.6, Step.FAIL: 0.5, None: 1.5},
-    Step.LAG: {Step.CUT: 0.8, Step.LAG: 1.5, Step.FAIL: 3.0, Step.HOLD: 0.3, None: 4.4},
-    Step.FAIL: {Step.CUT: 0.5, Step.LAG: 1.5, Step.FAIL: 2.0, Step.HOLD: 0.3, None: 5.7},
-    Step.HOLD: {Step.CUT: 0.3, Step.LAG: 0.7, Step.FAIL: 0.5, Step.HOLD: 0.5, None: 8.0},
+FIRST_STEPS = {Disruption.CUT: 5.0, Disruption.LAG: 2.2, Disruption.FAIL: 1.6, Disruption.HOLD: 1.2}
+NEXT_STEPS: dict[Disruption, dict[Disruption | None, float]] = {
+    Disruption.CUT: {Disruption.CUT: 6.4, Disruption.LAG: 1.6, Disruption.FAIL: 0.5, None: 1.5},
+    Disruption.LAG: {Disruption.CUT: 0.8, Disruption.LAG: 1.5, Disruption.FAIL: 3.0, Disruption.HOLD: 0.3, None: 4.4},
+    Disruption.FAIL: {Disruption.CUT: 0.5, Disruption.LAG: 1.5, Disruption.FAIL: 2.0, Disruption.HOLD: 0.3, None: 5.7},
+    Disruption.HOLD: {Disruption.CUT: 0.3, Disruption.LAG: 0.7, Disruption.FAIL: 0.5, Disruption.HOLD: 0.5, None: 8.0},
 }
 """None ends the episode."""
 APART = "apart"
@@ -267,8 +267,8 @@ class Walk:
     async def _episode(self) -> None:
         rng, sampler, keys, cuts = self._rng, self._sampler, self._keys, 0
         sampler.begin_series()
-        step: Step | None = sampler.draw(FIRST_STEPS)
-        self._is_chain = step is Step.CUT
+        step: Disruption | None = sampler.draw(FIRST_STEPS)
+        self._is_chain = step is Disruption.CUT
         self._director.hazard = self._watch(1.0).hazard
         self._touched.clear()
         if len(keys.last_changes) > keys.current.startswith(UNLINKED) and rng.random() < 0.3:
@@ -278,8 +278,8 @@ class Walk:
             await self._operate(keys.draw_change(self._client))
         self._ahead = ()
         while step is not None:
-            await (self._lag() if step is Step.LAG else self._hit(step))
-            cuts += step is Step.CUT
+            await (self._lag() if step is Disruption.LAG else self._hit(step))
+            cuts += step is Disruption.CUT
             step = None if cuts >= 3 and sampler.happens(0.8) else sampler.draw(NEXT_STEPS[step])
         if self._place_map.repairs_in_background and sampler.happens(0.4):
             await self._rest()
@@ -300,23 +300,23 @@ class Walk:
                 break
         await self._follow_up(watch)
 
-    async def _hit(self, step: Step) -> None:
+    async def _hit(self, step: Disruption) -> None:
         gets = 0.55 if self._ahead else 0.1
-        await self._change_view(0.3 if step is Step.FAIL else 0.12)
+        await self._change_view(0.3 if step is Disruption.FAIL else 0.12)
         line = self._draw_operation(gets, 0.9)
-        if step is Step.CUT and line.does == "get" and not self._place_map.commits_in(self._draw_trace(line)):
+        if step is Disruption.CUT and line.does == "get" and not self._place_map.commits_in(self._draw_trace(line)):
             line = self._keys.draw_change(line.who)
         watch = await self._operate(line, self._aim(line, step, hazard=1.0))
         if watch.is_held:
             await self._overtake(self._client)
         await self._follow_up(watch)
 
-    def _aim(self, line: Line, step: Step, hazard: float) -> Watch:
+    def _aim(self, line: Line, step: Disruption, hazard: float) -> Watch:
         watch, trace = self._watch(hazard), self._draw_trace(line)
-        if step is Step.CUT:
+        if step is Disruption.CUT:
             watch.target = self._place_map.draw_commit(trace, needs_repair=bool(self._ahead))
         else:
-            faults = self._director.allowed(HOLDS if step is Step.HOLD else FAILURES)
+            faults = self._director.allowed(HOLDS if step is Disruption.HOLD else FAILURES)
             watch.target = draw_target(self._rng, trace, faults)
         watch.may_hold = True
         return watch
@@ -364,7 +364,7 @@ class Walk:
             if not (idle := [each for each in self._cast.clients if not director.is_busy(each)]):
                 break
             line = attrs.evolve(self._draw_operation(0.25, 0.5), who=rng.choice(idle))
-            step = rng.choices((None, Step.HOLD, Step.CUT), (8, 1, 1))[0]
+            step = rng.choices((None, Disruption.HOLD, Disruption.CUT), (8, 1, 1))[0]
             watch = await self._operate(line, step and self._aim(line, step, hazard=0.0), patience=0.1)
             is_blocked = director.is_busy(self._client) and not watch.struck
             if self._client != held and not has_lost_locks and rng.random() < (0.85 if is_blocked else 0.1):

@@ -25,7 +25,7 @@ from volgraph.translators.storage.strict.watches import Ranges
 
 from ..mirror.heal.attributes import SKIP_HOST_OWNED, CopyAttributes, ambiguous
 from ..mirror.heal.conflict_copies import conflict_names, record_conflict_copies, set_aside_outvoted
-from ..mirror.heal.decisions import Step
+from ..mirror.heal.decisions import HealStep
 from ..mirror.listing import list_directory
 from ..mirror.query import unchecked_error
 from ..mirror.replica_set import ReplicaSet
@@ -142,7 +142,7 @@ async def choose_source(
         # A failed heal leaves no trace in `status`, although reads may still return the outvoted copy.
         log.warning("%s: no space to save an outvoted copy of %s, so it is a conflict", afr.name, found.gfid.text)
         return None
-    afr.heal_log.record(Step.CHOOSE, Loc(found.gfid), frozenset[int]().union(*groups) - winners, [source], why)
+    afr.heal_log.record(HealStep.CHOOSE, Loc(found.gfid), frozenset[int]().union(*groups) - winners, [source], why)
     return Choice(source, "; ".join(filter(None, notes)))
 
 

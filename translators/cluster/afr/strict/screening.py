@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable
 from itertools import batched, combinations
 
 from volgraph.graph import Entries, Fd, Gfid
-from volgraph.graph.features import LISTING_BYTES, Step
+from volgraph.graph.features import LISTING_BYTES, FopRequest
 from volgraph.graph.xdata import CONTENT_KEY
 
 from ..mirror.heal.compare import TRANSLATOR_XATTRS
@@ -67,7 +67,7 @@ class Screening(Rounds):
             if contents is None or contents != first.setdefault(file, contents):
                 self._files.pop(file.gfid, None)
 
-    def _read(self, file: File) -> Step:
+    def _read(self, file: File) -> FopRequest:
         if _is_dir(file):
             return "readdirp", (self._call, Fd(file.gfid, is_dir=True), LISTING_BYTES, 0)
         return "rchecksum", (self._call, Fd(file.gfid), 0, file.size)

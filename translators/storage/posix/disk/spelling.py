@@ -59,7 +59,7 @@ def _folded(name: bytes) -> str:
 
 
 @define(eq=False)
-class Listing:
+class FoldedNames:
     """The names of one directory, by `_folded`. It may include names that were removed since."""
 
     names: dict[str, set[bytes]]
@@ -77,7 +77,7 @@ class Spellings:
     folds_case: bool
     lowers: bool = False
     decomposes: bool = False
-    _listings: dict[Gfid, Listing] = field(init=False, factory=dict)
+    _listings: dict[Gfid, FoldedNames] = field(init=False, factory=dict)
 
     def may_fold(self, name: bytes) -> bool:
         return self.folds_case or not name.isascii()
@@ -105,11 +105,11 @@ class Spellings:
     def _is_altered(self, name: str) -> bool:
         return (self.lowers and name != name.lower()) or (self.decomposes and name != normalize("NFD", name))
 
-    def _list(self, parent: Gfid, dir_fd: int) -> Listing:
+    def _list(self, parent: Gfid, dir_fd: int) -> FoldedNames:
         names: dict[str, set[bytes]] = {}
         for name in list_directory(self.disk, dir_fd):
             names.setdefault(_folded(name), set()).add(name)
         if len(self._listings) >= LISTINGS_MAX:
             self._listings.clear()
-        listing = self._listings[parent] = Listing(names, time.monotonic() + LISTING_SECONDS)
+        listing = self._listings[parent] = FoldedNames(names, time.monotonic() + LISTING_SECONDS)
         return listing

@@ -72,7 +72,7 @@ from volgraph.translators.cluster.afr.mirror.heal.attributes import (
     attributes_for,
 )
 from volgraph.translators.cluster.afr.mirror.heal.compare import xattrs_to_share
-from volgraph.translators.cluster.afr.mirror.heal.decisions import IS_MISSING, Step
+from volgraph.translators.cluster.afr.mirror.heal.decisions import IS_MISSING, HealStep
 from volgraph.translators.cluster.afr.mirror.journal import NO_JOURNAL
 from volgraph.translators.cluster.afr.mirror.lock_types import InodeLock
 from volgraph.translators.cluster.afr.mirror.locks.held import wait_for_unlocks
@@ -367,7 +367,7 @@ class Batch:
         files = await self._locked(files, self.afr.stored_name)
         files = [file for file in await self._inspected(files) if self._is_flagged(file)]
         files = await self._each(files, self._journal_heal_targets)
-        if Step.OVERWRITE_DATA.is_logged:
+        if HealStep.OVERWRITE_DATA.is_logged:
             for file in files:
                 self._log(file)
         files = await self._each(files, self._shorten)
@@ -735,7 +735,7 @@ class MissingFiles(Batch):
         self.run.findings.cannot_create_with_data = errno.ENOSYS in errors
         for file in complete:
             place = self._missing[file.healing.gfid].place
-            self.afr.heal_log.record(Step.CREATE, place, file.need.sinks, file.need.sources, IS_MISSING)
+            self.afr.heal_log.record(HealStep.CREATE, place, file.need.sinks, file.need.sources, IS_MISSING)
         self.run.pace.account_bytes(sum(len(file.need.data or b"") for file in complete))
         await self.unlock(new, self.afr.stored_name)
         await self.unlock([file for file in new if file not in complete])
@@ -876,7 +876,7 @@ class DirectCopy:
                             made.add((file.place.name, child))
                             self.begun.add(file.gfid)
                         self.files.append(file)
-                        self.afr.heal_log.record(Step.CREATE, file.place, file.sinks, file.sources, IS_MISSING)
+                        self.afr.heal_log.record(HealStep.CREATE, file.place, file.sinks, file.sources, IS_MISSING)
         finally:
             for session in self._sessions:
                 session.discard_staged()

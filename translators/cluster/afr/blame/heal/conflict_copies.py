@@ -21,7 +21,7 @@ from volgraph.translators.cluster.afr.mirror.heal.conflict_copies import (
     record_conflict_copies,
     set_aside_outvoted,
 )
-from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
+from volgraph.translators.cluster.afr.mirror.heal.decisions import HealStep
 from volgraph.translators.cluster.afr.mirror.listing import COPYING
 from volgraph.translators.cluster.afr.mirror.report import on_replicas
 from volgraph.translators.common.cluster import DATABASE_LOGS, UPPER_LAYER_XATTRS, cut
@@ -128,7 +128,7 @@ async def save_database_as_conflict(
 
 def log_saved(healing: HealContext, child: int, place: Loc, name: bytes, winners: Collection[int], rule: str) -> None:
     """Log that a replica's object at `place` is now the conflict copy `name`."""
-    healing.afr.heal_log.record(Step.SAVE, place, [child], winners, f"{rule}; the copy is {host.fsdecode(name)}")
+    healing.afr.heal_log.record(HealStep.SAVE, place, [child], winners, f"{rule}; the copy is {host.fsdecode(name)}")
 
 
 async def replace_symlink(healing: HealContext, child: int, source: int, target: bytes, rule: str) -> Gfid:
@@ -145,7 +145,7 @@ async def replace_symlink(healing: HealContext, child: int, source: int, target:
         await _journal_missing_entry(healing, child, conflict_entry)
         await node.symlink(call.with_xdata({"gfid-req": healing.afr.seams.new_gfid()}), old, conflict_entry, 0)
         log_saved(healing, child, place, conflict_entry.name, [source], rule)
-    healing.afr.heal_log.record(Step.OVERWRITE_DATA, place, [child], [source], rule)
+    healing.afr.heal_log.record(HealStep.OVERWRITE_DATA, place, [child], [source], rule)
     await node.unlink(call, place)
     await node.symlink(call.with_xdata({"gfid-req": healing.gfid}), target, place, 0)
     return place.parent
@@ -160,7 +160,7 @@ async def _journal_missing_entry(healing: HealContext, child: int, new: Loc) -> 
 async def give_own_gfid(healing: HealContext, child: int, name: bytes, iatt: Iatt, new: Gfid) -> Iatt:
     """Replace a file in the directory being healed with an identical one that has the gfid `new`."""
     node, at = healing.child(child), Loc(parent=healing.gfid, name=name)
-    healing.afr.heal_log.record(Step.CONFIRM, at, [child], (), "it becomes a separate file, with a new gfid")
+    healing.afr.heal_log.record(HealStep.CONFIRM, at, [child], (), "it becomes a separate file, with a new gfid")
     async with _copied(healing, child, healing.loc, iatt, new) as unfinished:
         await node.rename(healing.call, unfinished, at)
     return (await node.lookup(healing.call, at)).iatt

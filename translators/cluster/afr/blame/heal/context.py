@@ -66,7 +66,7 @@ from volgraph.translators.cluster.afr.mirror.heal.attributes import (
     CopyAttributes,
     host_owned,
 )
-from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
+from volgraph.translators.cluster.afr.mirror.heal.decisions import HealStep
 from volgraph.translators.cluster.afr.mirror.heal.service import NotHealed
 from volgraph.translators.cluster.afr.mirror.journal import delete_entry_index
 from volgraph.translators.cluster.afr.mirror.lock_types import EntryLock, InodeLock, Lock
@@ -507,7 +507,7 @@ class HealContext:
 
     # --- logging decisions -------------------------------------------------------------------------------------------
 
-    def log(self, step: Step, sinks: Collection[int], sources: Collection[int], rule: str) -> None:
+    def log(self, step: HealStep, sinks: Collection[int], sources: Collection[int], rule: str) -> None:
         """Log a step that changes this object."""
         if not sinks or not step.is_logged:
             return
@@ -517,7 +517,7 @@ class HealContext:
             place = Loc(parent=parent, name=name)
         self.afr.heal_log.record(step, place or self.loc, sinks, sources, rule)
 
-    def log_copy(self, step: Step, kind: Kind, sinks: Collection[int], source: int) -> None:
+    def log_copy(self, step: HealStep, kind: Kind, sinks: Collection[int], source: int) -> None:
         """Log that one kind of change is copied to the sinks. Call this before the heal itself blames them."""
         if sinks and step.is_logged:
             rules = dict.fromkeys(self._why_stale(kind, sink) for sink in sorted(sinks))

@@ -44,7 +44,7 @@ from volgraph.translators.cluster.afr.mirror.heal.attributes import (
     have_same_access,
 )
 from volgraph.translators.cluster.afr.mirror.heal.compare import device, xattrs_to_share
-from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
+from volgraph.translators.cluster.afr.mirror.heal.decisions import HealStep
 from volgraph.translators.cluster.afr.mirror.membership.resync import report_data_loss
 from volgraph.translators.cluster.afr.mirror.quorum import Copy, failed_syncs
 from volgraph.translators.cluster.afr.mirror.report import NOWHERE_WHOLE, on_replicas
@@ -237,7 +237,7 @@ async def heal_data(healing: HealContext, found: Callable[[Gfid], None]) -> bool
 async def rewrite_source(healing: HealContext, source: int) -> None:
     """Make what can be read of a copy durable, since its sync has failed and no other copy is better."""
     rule = "a sync failed on every current copy, so writes since the last successful one may be lost"
-    healing.log(Step.OVERWRITE_DATA, [source], [source], rule)
+    healing.log(HealStep.OVERWRITE_DATA, [source], [source], rule)
     healing.afr.replicas.unsynced.lose(healing.gfid)
     await report_data_loss(healing.afr)
     copier = DataCopier(healing, source, {source}, allows_changes=False)
@@ -259,10 +259,10 @@ async def _edited_among(healing: HealContext, source: int, unblamed: Set[int]) -
 def log_data_heal(healing: HealContext, source: int, sinks: Set[int]) -> None:
     """Log the copy of a file's contents: at INFO for the sinks that have any, and at DEBUG otherwise."""
     if not sinks:
-        healing.log(Step.CONFIRM, healing.copies, [source], "the contents are equal")
+        healing.log(HealStep.CONFIRM, healing.copies, [source], "the contents are equal")
     overwritten = {sink for sink in sinks if healing.copies[sink].iatt.size}
-    healing.log_copy(Step.OVERWRITE_DATA, Kind.DATA, overwritten, source)
-    healing.log_copy(Step.FILL_DATA, Kind.DATA, sinks - overwritten, source)
+    healing.log_copy(HealStep.OVERWRITE_DATA, Kind.DATA, overwritten, source)
+    healing.log_copy(HealStep.FILL_DATA, Kind.DATA, sinks - overwritten, source)
 
 
 async def _save_edits(
@@ -828,7 +828,7 @@ async def heal_metadata(healing: HealContext, found: Callable[[Gfid], None]) -> 
 
 def log_metadata_heal(healing: HealContext, source: int, sinks: Set[int]) -> None:
     """Log the copy of attributes: at INFO for the sinks that have different ones, and at DEBUG otherwise."""
-    if not Step.OVERWRITE_METADATA.is_logged:
+    if not HealStep.OVERWRITE_METADATA.is_logged:
         return
 
     def differs(sink: int) -> bool:
@@ -838,8 +838,8 @@ def log_metadata_heal(healing: HealContext, source: int, sinks: Set[int]) -> Non
         return has_other_access or new.mtime_ns != old.mtime_ns or wanted != present
 
     overwritten = {sink for sink in sinks if sink not in healing.created_on and differs(sink)}
-    healing.log_copy(Step.OVERWRITE_METADATA, Kind.METADATA, overwritten, source)
-    healing.log_copy(Step.FILL_METADATA, Kind.METADATA, sinks - overwritten, source)
+    healing.log_copy(HealStep.OVERWRITE_METADATA, Kind.METADATA, overwritten, source)
+    healing.log_copy(HealStep.FILL_METADATA, Kind.METADATA, sinks - overwritten, source)
 
 
 async def _require_same_object(healing: HealContext) -> None:

@@ -9,7 +9,7 @@ from itertools import permutations
 from volgraph.graph import Gfid, Iatt, Loc, ObjectsChanged
 from volgraph.graph.logs import get_logger, ignoring
 from volgraph.translators.cluster.afr.mirror.changelog import CONTENTS, Kind, about, clear
-from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
+from volgraph.translators.cluster.afr.mirror.heal.decisions import HealStep
 from volgraph.translators.cluster.afr.mirror.policy import Undecided
 from volgraph.translators.cluster.afr.mirror.query import DEFINITE
 from volgraph.translators.cluster.afr.mirror.quorum import lacking
@@ -215,7 +215,7 @@ async def keep_version(healing: HealContext, database: DivergedDatabase, winner:
     for name, copies in database.files.items():
         place = Loc(parent=healing.gfid, name=name)
         for child in sorted(copies.keys() - entries[name].keys()):
-            afr.heal_log.record(Step.REMOVE, place, [child], [winner], rule)
+            afr.heal_log.record(HealStep.REMOVE, place, [child], [winner], rule)
             await healing.child(child).unlink(healing.call, place)
     for gfid in sorted(database.gfids):
         afr.files.decided(gfid, frozenset([winner]))

@@ -25,7 +25,7 @@ from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.translators.cluster.access import Access
 from volgraph.translators.cluster.afr.mirror.changelog import CONTENTS, Kind, Update
 from volgraph.translators.cluster.afr.mirror.heal.conflict_copies import record_conflict_copies
-from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
+from volgraph.translators.cluster.afr.mirror.heal.decisions import HealStep
 from volgraph.translators.cluster.afr.mirror.listing import (
     COPYING,
     GLUSTERFS_OWN,
@@ -262,7 +262,7 @@ class Adoption:
                 if entry.name.startswith(GLUSTERFS_OWN):
                     continue
                 if entry.name.startswith(COPYING):
-                    healing.afr.heal_log.record(Step.REMOVE, place, [child], (), "a killed heal left it unfinished")
+                    healing.afr.heal_log.record(HealStep.REMOVE, place, [child], (), "a killed heal left it unfinished")
                     await healing.child(child).unlink(healing.call, place)
                     continue
                 try:
@@ -738,7 +738,7 @@ class DirectoryHeal:
                 having = [child for child in sorted(holding) if holding[child].gfid == gfid]
                 if len(having) < len(self.healing.members) and await only_arbiters_have(self.healing, gfid):
                     rule = "an interrupted change left it only on arbiters, without contents"
-                    self.healing.afr.heal_log.record(Step.REMOVE, self.actions.at(name), having, (), rule)
+                    self.healing.afr.heal_log.record(HealStep.REMOVE, self.actions.at(name), having, (), rule)
                     for child in having:
                         await self.healing.child(child).unlink(self.healing.call, self.actions.at(name))
                         del holding[child]
@@ -987,7 +987,7 @@ class DirectoryHeal:
                 self.healing.progress = True
             case Action.MERGE:
                 assert isinstance(plan, Keep)
-                self.actions.log(Step.MERGE, name, child, verdict)
+                self.actions.log(HealStep.MERGE, name, child, verdict)
                 await self.actions.merge(child, name, there, plan.iatt)
                 self.found(plan.iatt.gfid)
                 self.healing.request_comparison(plan.iatt.gfid)
@@ -1144,7 +1144,7 @@ class DirectoryHeal:
             )
             good = holders - lacking(copies) or holders
             rule = "it missed writes, and is copied again because the file was renamed out of band"
-            healing.afr.heal_log.record(Step.REMOVE, self.actions.at(name), holders - good, good, rule)
+            healing.afr.heal_log.record(HealStep.REMOVE, self.actions.at(name), holders - good, good, rule)
             for child in sorted(holders - good):
                 await healing.child(child).unlink(healing.call, self.actions.at(name))
                 del self.holders[name][child]

@@ -24,7 +24,7 @@ from volgraph.translators.cluster.afr.mirror.heal.attributes import (
     SETID_BITS,
     creating_like,
 )
-from volgraph.translators.cluster.afr.mirror.heal.decisions import IS_MISSING, Step
+from volgraph.translators.cluster.afr.mirror.heal.decisions import IS_MISSING, HealStep
 from volgraph.translators.cluster.afr.mirror.journal import delete_entry_index
 from volgraph.translators.cluster.afr.mirror.listing import PARKED_PREFIX, entries_of, list_all, parked_name
 from volgraph.translators.cluster.afr.mirror.quorum import contents_of, naming_full_replica
@@ -60,7 +60,7 @@ class EntryActions:
     def at(self, name: bytes) -> Loc:
         return Loc(parent=self.healing.gfid, name=name)
 
-    def log(self, step: Step, path: bytes, child: int, verdict: Verdict) -> None:
+    def log(self, step: HealStep, path: bytes, child: int, verdict: Verdict) -> None:
         """Log a step on one child. `path` is relative to this directory."""
         self.healing.afr.heal_log.record(step, self.at(path), [child], verdict.winners, verdict.rule)
 
@@ -93,7 +93,7 @@ class EntryActions:
             raise HealBlocked(f"its other name on {healing.name(child)} must be healed first")
         else:
             await healing.child(child).link(healing.call, Loc(iatt.gfid), self.at(name))
-        healing.afr.heal_log.record(Step.CREATE, self.at(name), [child], holders, IS_MISSING)
+        healing.afr.heal_log.record(HealStep.CREATE, self.at(name), [child], holders, IS_MISSING)
 
     async def _move(self, child: int, old: Loc, name: bytes, iatt: Iatt, holders: Sequence[int]) -> None:
         """Move an object to its proper name. Add a remark if that undoes a directory move on this replica."""
@@ -111,7 +111,7 @@ class EntryActions:
             rule = "the replicas moved it in conflicting ways, and the source's location wins"
         else:
             rule = f"{healing.name(child)} has it at an outdated location"
-        healing.afr.heal_log.record(Step.MOVE, self.at(name), [child], holders, rule, origin=old)
+        healing.afr.heal_log.record(HealStep.MOVE, self.at(name), [child], holders, rule, origin=old)
         if undoes_move:
             where = former.decode(errors="replace") if old.parent == healing.gfid else "another directory"
             healing.remark(name, f"the move to {where} on {healing.name(child)} was undone")
@@ -209,7 +209,7 @@ class EntryActions:
             if iatt.is_dir:
                 directories.append(attrs.evolve(place, gfid=iatt.gfid))
             else:
-                self.log(Step.REMOVE, path, child, verdict)
+                self.log(HealStep.REMOVE, path, child, verdict)
                 await self.healing.child(child).unlink(call, place)
                 gone[path] = True
             return iatt.is_dir
@@ -224,7 +224,7 @@ class EntryActions:
                     ]
             for place in reversed(directories):
                 await checkpoint()
-                self.log(Step.REMOVE, paths[place.gfid], child, verdict)
+                self.log(HealStep.REMOVE, paths[place.gfid], child, verdict)
                 await self.healing.child(child).rmdir(call, place)
                 gone[paths[place.gfid]] = True
                 await forget(self.healing.afr, call, place.gfid, [child], self.sources - {child})
@@ -285,7 +285,7 @@ class EntryActions:
         await forget(healing.afr, call, iatt.gfid, others, [child])
         healing.remark(name, f"merged with the directory created on {healing.name(child)}")
 
-    async def mark_misplaced(self, child: int, place: Loc, iatt: Iatt, stays: bool) -> Step | None:
+    async def mark_misplaced(self, child: int, place: Loc, iatt: Iatt, stays: bool) -> HealStep | None:
         """Record the location of a misplaced object, which will be moved to its proper location later.
 
         1. A file with several links: this link is removed, and the others keep the file.
@@ -299,14 +299,14 @@ class EntryActions:
             await node.unlink(healing.call, place)
             healing.misplaced.pop((child, iatt.gfid), None)
             healing.progress = True
-            return Step.REMOVE
+            return HealStep.REMOVE
         new_place = place if stays else await self._parking_place(child, place.name, iatt.gfid)
         if new_place != place:
             await healing.child(child).rename(healing.call, place, new_place)
         if healing.misplaced.get((child, iatt.gfid)) != new_place:
             healing.misplaced[child, iatt.gfid] = new_place
             healing.progress = True
-        return Step.MOVE_AWAY if new_place != place else None
+        return HealStep.MOVE_AWAY if new_place != place else None
 
     async def _parking_place(self, child: int, name: bytes, gfid: Gfid) -> Loc:
         """Return a hidden name in this directory for parking an object.
@@ -341,7 +341,7 @@ class EntryActions:
             return name
         healing.misplaced.pop((child, iatt.gfid), None)
         new = await rename_to_free_name(healing, child, name, _original_name(name) or iatt.gfid.text.encode())
-        self.log(Step.MOVE_HERE, new, child, Verdict((), "a heal had hidden it, and it has no other location"))
+        self.log(HealStep.MOVE_HERE, new, child, Verdict((), "a heal had hidden it, and it has no other location"))
         return new
 
     def _has_parked(self, child: int, gfid: Gfid) -> bool:

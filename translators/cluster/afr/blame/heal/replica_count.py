@@ -23,7 +23,7 @@ from volgraph.graph import ROOT_GFID, Fd, Gfid, Loc, Translator
 from volgraph.graph.healing import HealItem, HealReport, NamedPath
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.translators.cluster.afr.mirror.changelog import Changelog, Kind, Update
-from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
+from volgraph.translators.cluster.afr.mirror.heal.decisions import HealStep
 from volgraph.translators.cluster.afr.mirror.heal.history import configured_rules, has_configured_copies
 from volgraph.translators.cluster.afr.mirror.heal.service import OnHealed
 from volgraph.translators.cluster.afr.mirror.listing import HIDDEN
@@ -201,7 +201,7 @@ async def drop_unfinished(afr: BlameMirror, gfid: Gfid, number: int) -> bool:
         unwanted = frozenset(child for child in judged.sinks if child not in kept and not healing.has_version(child))
         if not unwanted or healing.nonmembers or not judged.sources.issuperset(kept):
             return False
-        healing.log(Step.DROP_DATA, unwanted, kept, f"option replicate sets its replica count to {number}")
+        healing.log(HealStep.DROP_DATA, unwanted, kept, f"option replicate sets its replica count to {number}")
         await record_arbiters(healing, healing.file_arbiters | unwanted)
         await healing.on_each(unwanted, Translator.ftruncate, healing.call, Fd(gfid, os.O_RDWR), 0)
     return True
@@ -224,7 +224,7 @@ async def remove_surplus(afr: BlameMirror, gfid: Gfid, number: int) -> frozenset
         surplus = frozenset(child for child in healing.copies if child not in kept)
         if healing.marked(Kind.DATA) or len(healing.copies) - len(surplus) < number:
             raise HealDeferred("the remaining copies must be healed first")
-        healing.log(Step.DROP_DATA, surplus, kept, f"option replicate sets its replica count to {number}")
+        healing.log(HealStep.DROP_DATA, surplus, kept, f"option replicate sets its replica count to {number}")
         await record_arbiters(healing, healing.file_arbiters | surplus)
         emptied = await healing.on_each(surplus, Translator.ftruncate, healing.call, Fd(gfid, os.O_RDWR), 0)
         for outcome in emptied.values():

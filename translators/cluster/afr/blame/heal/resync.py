@@ -39,7 +39,7 @@ from volgraph.translators.cluster.afr.mirror.heal.attributes import (
     have_same_access,
 )
 from volgraph.translators.cluster.afr.mirror.heal.compare import device, own_xattrs
-from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
+from volgraph.translators.cluster.afr.mirror.heal.decisions import HealStep
 from volgraph.translators.cluster.afr.mirror.listing import list_directory
 from volgraph.translators.cluster.afr.mirror.membership.resync import trust_rebuilt
 from volgraph.translators.cluster.afr.mirror.query import copies_of, query
@@ -301,7 +301,7 @@ async def _take_one_copy(node: BlameMirror, gfid: Gfid, kind: Kind) -> None:
             if kind is Kind.METADATA:
                 await keep_keys_from_above(healing, taken)
             rule = "the copies are in conflict, and the mirror above will overwrite them all"
-            healing.log(Step.MARK_STALE, copies.keys() - {taken}, [taken], rule)
+            healing.log(HealStep.MARK_STALE, copies.keys() - {taken}, [taken], rule)
             await healing.blame(kind, [taken], copies.keys() - {taken})
             for witness, copy in sorted(copies.items()):
                 observed = {healing.keys.pending[taken]: only(copy.record.pending[taken], kind)}

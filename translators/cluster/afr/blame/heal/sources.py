@@ -26,7 +26,7 @@ from volgraph.translators.cluster.afr.mirror.heal.attributes import (
     difference,
 )
 from volgraph.translators.cluster.afr.mirror.heal.compare import device, has_all
-from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
+from volgraph.translators.cluster.afr.mirror.heal.decisions import HealStep
 from volgraph.translators.cluster.afr.mirror.policy import Undecided
 from volgraph.translators.cluster.afr.mirror.query import DEFINITE
 from volgraph.translators.cluster.afr.mirror.quorum import lacking
@@ -432,7 +432,7 @@ async def _blame(healing: HealContext, good: Collection[int], others: Collection
     """
     rule = healing.rules[Kind.DATA] = comparison_rule(healing)
     if not healing.compares:  # the heal follows later, perhaps in another process, and will see only the blame
-        healing.log(Step.MARK_STALE, others, good, rule)
+        healing.log(HealStep.MARK_STALE, others, good, rule)
     await healing.store(healing.keys.blame(others, [Kind.DATA], {CONTENTS: pre_image}), good)
     await healing.refresh()
     healing.afr.replicas.missed(healing.gfid, others)
@@ -582,7 +582,9 @@ async def examine_attributes(healing: HealContext) -> None:
         older = NewAttributes(mtime_ns=min(times.values()))
         newer = [child for child, time in times.items() if time > min(times.values())]
         call = healing.call.with_xdata({BASELINE_KEY: 1})
-        healing.log(Step.OVERWRITE_METADATA, newer, times.keys() - newer, "only the mtimes differ, and the oldest wins")
+        healing.log(
+            HealStep.OVERWRITE_METADATA, newer, times.keys() - newer, "only the mtimes differ, and the oldest wins"
+        )
         await healing.done_on(newer, Translator.setattr, call, healing.loc, older)
 
 

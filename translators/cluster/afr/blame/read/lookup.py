@@ -31,7 +31,7 @@ from volgraph.graph.features import PathHint, lookup_components
 from volgraph.graph.logs import get_logger, ignoring, log_ignored
 from volgraph.graph.xdata import CONTENT_KEY, SETTLE_KEY
 from volgraph.translators.cluster.afr.mirror.changelog import Journal, Kind, highest, is_dirty_key, without_own
-from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
+from volgraph.translators.cluster.afr.mirror.heal.decisions import HealStep
 from volgraph.translators.cluster.afr.mirror.listing import GLUSTERFS_OWN, list_entries
 from volgraph.translators.cluster.afr.mirror.lock_types import EntryLock, InodeLock, Lock
 from volgraph.translators.cluster.afr.mirror.locks.held import HeldLocks, held
@@ -210,7 +210,7 @@ async def _offer(afr: BlameMirror, locks: HeldLocks, call: Call, loc: Loc, gfid:
     holders = {child for child, iatt in _objects(outcomes).items() if iatt.gfid == gfid}
     if holders:
         adopted = _objects(offered).keys() - _objects(outcomes).keys()
-        afr.heal_log.record(Step.ADOPT, loc, adopted, holders, "it was put at that name out of band")
+        afr.heal_log.record(HealStep.ADOPT, loc, adopted, holders, "it was put at that name out of band")
     return offered
 
 

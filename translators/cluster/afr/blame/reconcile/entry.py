@@ -330,7 +330,7 @@ class MoveCounters(Query[Mapping[int, Copy]]):
 
 
 @frozen
-class Listing(Query[Sequence[tuple[bytes, Iatt | None]]]):
+class ListEntries(Query[Sequence[tuple[bytes, Iatt | None]]]):
     """The entries of a directory on a replica. One that has no gfid yet, or is damaged, has no attributes."""
 
     child: int
@@ -573,7 +573,7 @@ def _is_unchanged(
         return True
     journal = yield from ReadJournal(iatt.gfid)
     unjournaled = UNKNOWN if pre_image == UNKNOWN or child in directory.silent else None
-    for name, below in (yield from Listing(child, iatt.gfid)):
+    for name, below in (yield from ListEntries(child, iatt.gfid)):
         if below is None:
             return False
         if (yield from _any_has(directory.sources - holders, below.gfid)):
@@ -783,7 +783,7 @@ def _was_changed(child: int, top: Iatt, others: Collection[int]) -> Judging[bool
         if (is_changed or iatt.is_dir) and not (yield from _any_has(others, iatt.gfid)):
             if is_changed:
                 return True
-            listing = yield from Listing(child, iatt.gfid)
+            listing = yield from ListEntries(child, iatt.gfid)
             todo += [below for _, below in listing if below is not None]
     return False
 
@@ -1008,7 +1008,7 @@ def _must_be_saved(entry: DirEntry, live: Objects, child: int, winner: Iatt) -> 
     if (yield from _any_has(entry.directory.sources - holders_of(iatt, live), iatt.gfid)):
         return False  # it has another name there, and will get it here too
     if iatt.is_dir:
-        return bool((yield from Listing(child, iatt.gfid)))  # a rename replaces only an empty directory
+        return bool((yield from ListEntries(child, iatt.gfid)))  # a rename replaces only an empty directory
     if (yield from WrittenLater(child, iatt)):
         return True
     # If this replica has the winner under another name, a rename has replaced the file.

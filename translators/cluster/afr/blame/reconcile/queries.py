@@ -116,7 +116,7 @@ class Prober:
                 return await probe(afr, child, Loc(gfid))
             case judge.MoveCounters(gfid):
                 return await self._move_counters(gfid)
-            case judge.Listing(child, gfid):
+            case judge.ListEntries(child, gfid):
                 return await list_all(self._child(child), call, gfid)
             case judge.PathOf(child, gfid):
                 return await path_on(self._child(child), call, gfid)

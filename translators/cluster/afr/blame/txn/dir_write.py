@@ -41,7 +41,7 @@ from volgraph.graph import (
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.xdata import CHECKED_CREATE_KEY, CONTENTS_KEY, PRE_IMAGE_KEY
 from volgraph.translators.cluster.afr.mirror.changelog import NO_REPLICAS, Keys, Kind
-from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
+from volgraph.translators.cluster.afr.mirror.heal.decisions import HealStep
 from volgraph.translators.cluster.afr.mirror.lock_types import EntryLock
 from volgraph.translators.cluster.afr.mirror.locks.open_fds import short_of_descriptors
 from volgraph.translators.cluster.afr.mirror.replicas import NO_EPOCH
@@ -261,7 +261,7 @@ class NameChange[R](Change[R]):
             return
         call, place = self.transaction.call, Loc(parent=self.touched[0].parent, name=self.touched[0].name)
         rule = "its creation is rolled back, because a replica declined a shortcut"
-        self.transaction.afr.heal_log.record(Step.REMOVE, place, made, outcomes.keys() - made, rule)
+        self.transaction.afr.heal_log.record(HealStep.REMOVE, place, made, outcomes.keys() - made, rule)
         undo = self.transaction.phase("op", made, lambda to, nodes: to.wind(nodes, Translator.unlink, call, place))
         for child, undone in (yield undo).items():
             error = refusal if undone.error is None else outcome_unknown(undone.error)

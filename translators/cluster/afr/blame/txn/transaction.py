@@ -59,7 +59,7 @@ from volgraph.translators.cluster.afr.mirror.changelog import (
     flag,
     hide_foreign_blame,
 )
-from volgraph.translators.cluster.afr.mirror.heal.decisions import Step
+from volgraph.translators.cluster.afr.mirror.heal.decisions import HealStep
 from volgraph.translators.cluster.afr.mirror.lock_types import Lock
 from volgraph.translators.cluster.afr.mirror.quorum import combined_error, is_unsettled
 from volgraph.translators.common.missed_changes import PreImage, page_of
@@ -638,7 +638,7 @@ class Transaction:
         sizes = {child: outcome.reply.iatt.size for child, outcome in outcomes.items() if outcome.ok}
         shorter = [child for child, size in sizes.items() if size < max(sizes.values())]
         rule = "the longest copy wins after an interrupted write"
-        self.afr.heal_log.record(Step.EXCLUDE, Loc(self.gfids[0]), shorter, sizes.keys() - shorter, rule)
+        self.afr.heal_log.record(HealStep.EXCLUDE, Loc(self.gfids[0]), shorter, sizes.keys() - shorter, rule)
         for child in shorter:
             error = undecided(self.afr, f"a failed write to {self.gfids[0].text} must be healed first")
             outcomes[child] = Outcome(outcomes[child].child, error=error)

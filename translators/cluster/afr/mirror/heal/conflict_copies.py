@@ -30,7 +30,7 @@ from ..lock_types import InodeLock
 from ..locks.held import held
 from ..replica_set import ReplicaSet
 from ..superblock import EVERY, ConflictCopy
-from .decisions import Step
+from .decisions import HealStep
 
 log = get_logger("afr")
 
@@ -152,5 +152,5 @@ async def set_aside_outvoted(afr: ReplicaSet, replica: int, gfid: Gfid) -> str |
     if not isinstance(location, bytes):  # a plugin has dropped the request or the reply
         return None
     note = f"the outvoted copy of {node.name} is set aside as {host.fsdecode(location)}"
-    afr.heal_log.record(Step.SET_ASIDE, Loc(gfid), [replica], (), note)
+    afr.heal_log.record(HealStep.SET_ASIDE, Loc(gfid), [replica], (), note)
     return note

@@ -34,7 +34,7 @@ SEARCHED_MAX = 100_000
 """The number of objects that may wait for the next walk. Further ones are logged only by gfid."""
 
 
-class Step(Enum):
+class HealStep(Enum):
     """What a heal does. A step that overwrites, moves or removes something is logged at INFO."""
 
     OVERWRITE = logging.INFO, "overwriting {path} on {sinks} from {source}"
@@ -67,7 +67,7 @@ class Step(Enum):
 
 @frozen
 class Decision:
-    step: Step
+    step: HealStep
     loc: Loc
     sinks: frozenset[int]
     sources: frozenset[int]
@@ -127,7 +127,7 @@ class HealLog:
 
     def record(
         self,
-        step: Step,
+        step: HealStep,
         loc: Loc,
         sinks: Collection[int],
         sources: Collection[int],

@@ -9,7 +9,7 @@ from tests.support.clock import virtual_asyncio
 from tests.support.cluster.bench import afr_of, mirror
 from volgraph.graph import ROOT_GFID, Loc
 from volgraph.translators.cluster.afr.mirror.heal import decisions
-from volgraph.translators.cluster.afr.mirror.heal.decisions import HOLD_SECONDS, Step
+from volgraph.translators.cluster.afr.mirror.heal.decisions import HOLD_SECONDS, HealStep
 from volgraph.translators.cluster.afr.mirror.scan import TreeWalk
 
 pytestmark = [pytest.mark.anyio, virtual_asyncio]
@@ -33,7 +33,7 @@ def walks(monkeypatch, caplog):
 
 
 def record(bench, loc):
-    afr_of(bench).heal_log.record(Step.OVERWRITE, loc, [1], [0], "rule")
+    afr_of(bench).heal_log.record(HealStep.OVERWRITE, loc, [1], [0], "rule")
 
 
 async def new_file(bench, name):

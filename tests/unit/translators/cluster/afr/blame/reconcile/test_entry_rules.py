@@ -84,7 +84,7 @@ class World:
                 return Copy(self.find(child, wanted), Changelog([blames_a, NONE]))
             case judge.MoveCounters(wanted):
                 return {each: Copy(iatt, Changelog([NONE, NONE])) for each in BOTH if (iatt := self.find(each, wanted))}
-            case judge.Listing(child, wanted):
+            case judge.ListEntries(child, wanted):
                 return list(self.inside.items()) if (child, wanted) == (B, D.gfid) else []
             case judge.HealIndex(child):
                 return written if child == B else set()
@@ -277,4 +277,4 @@ def test_common_lookups_read_no_listing_or_whole_journal(world: World) -> None:
     world.state = {"journaled": frozenset((B,))}
     world.run(judge.select_versions(world.entry()))
 
-    assert not [query for query in world.queries if isinstance(query, (judge.Listing, judge.ReadJournal))]
+    assert not [query for query in world.queries if isinstance(query, (judge.ListEntries, judge.ReadJournal))]
