@@ -24,43 +24,38 @@ nav:
       - guide/two-servers.md
       - guide/failover.md
       - guide/trees.md
-      - guide/blame-rules.md
       - guide/unify.md
       - guide/encryption.md
-      - guide/glusterfs.md
       - guide/python.md
       - guide/timeouts.md
       - guide/web-services.md
       - guide/fsspec.md
       - guide/watch.md
+      - guide/glusterfs.md
   - Extend:
       - guide/writing-translators.md
       - guide/recipes.md
       - guide/block-transform.md
       - guide/storage-backends.md
   - Test:
+      - guide/testing.md
       - guide/testing-apps.md
       - guide/testing-kit.md
-      - guide/testing-replication.md
       - guide/replicator.md
-      - guide/state-machine.md
-      - guide/crash-testing.md
-      - guide/rehearse.md
   - Operate:
       - guide/command-line.md
       - guide/deploy.md
       - guide/health.md
       - guide/recovery.md
       - guide/mount.md
-      - guide/containers.md
       - guide/disks.md
       - guide/capacity.md
       - guide/conflicts.md
       - guide/trash.md
       - guide/offsite.md
       - guide/reload.md
-      - guide/strict-writes.md
       - guide/troubleshooting.md
+      - guide/blame-rules.md
       - repository/CHANGELOG.md
   - Reference:
       - Python API:
@@ -68,6 +63,7 @@ nav:
           - reference/api/volumes.md
           - reference/api/status.md
           - reference/api/specs.md
+          - reference/api/built-ins.md
           - reference/api/translator.md
           - reference/api/base.md
           - reference/api/types.md
@@ -147,6 +143,8 @@ nav:
       - reference/consistency.md
       - reference/volume.md
       - reference/fsspec.md
+      - reference/deployments.md
+      - reference/containers.md
       - reference/platforms.md
       - Blame rules:
           - reference/blame-rules/mirrors.md
@@ -161,6 +159,9 @@ nav:
           - reference/replica-requirements.md
       - Testing kit:
           - reference/checks.md
+          - reference/simulations.md
+          - reference/state-machine.md
+          - reference/crash-testing.md
           - reference/contracts.md
       - reference/glusterfs.md
       - repository/SECURITY.md
@@ -227,26 +228,3 @@ hooks: [docs/tools/hooks.py]
 
 plugins:
   - search
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [.]
-          options:
-            extensions: [docs/tools/griffe_extensions.py]
-            annotations_path: source
-            docstring_style: null # plain Markdown
-            filters: ["!^_"]
-            heading_level: 3
-            members_order: source
-            group_by_category: false
-            merge_init_into_class: true
-            separate_signature: true
-            line_length: 100
-            show_bases: false
-            show_if_no_docstring: true
-            show_labels: true
-            show_overloads: false
-            show_root_heading: true
-            show_signature_annotations: true
-            show_source: false
-            signature_crossrefs: true

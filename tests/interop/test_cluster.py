@@ -16,11 +16,11 @@ import pytest
 import volgraph
 from tests.support.cases import nightly
 from tests.support.commands import command
+from tests.support.docs import FENCE, section
 from tests.support.gluster.cluster_volumes import brick_differences, mirrored_with_a_directory, mounted
 from tests.support.gluster.glusterd import Cluster, Volume
 from tests.support.gluster.trees import fill_shallow, in_child, local_snapshot
 from tests.support.gluster.volfiles import replicate_volfile
-from tests.support.paths import ROOT
 from tests.support.waiting import wait_until
 from volgraph.cli.main import main
 from volgraph.graph import ROOT_GFID, Gfid
@@ -216,8 +216,7 @@ def test_running_client_uses_newly_added_brick(cluster: Cluster) -> None:
     wait_until(lambda: {name: (new / name).read_text() for name in filled} == filled, "the new brick is filled")
 
 
-PAGE = ROOT / "docs/guide/glusterfs.md"
-SECTION = PAGE.read_text().partition("## Open an existing volume\n")[2].partition("\n## ")[0]
+SECTION = section("guide/glusterfs.md", "Open an existing volume")
 
 
 @pytest.mark.nightly
@@ -237,12 +236,12 @@ def test_glusterfs_guide_examples_print_documented_output(cluster: Cluster, tmp_
     assert (tmp_path / "copy/beach.jpg").read_text() == "sand"
     assert run(sys.executable, "-c", program) == printed
 
-    (disable,) = re.findall(r"^gluster (volume heal .*)$", PAGE.read_text(), re.MULTILINE)
+    (disable,) = re.findall(r"^gluster (volume heal .*)$", section("guide/blame-rules.md", "GlusterFS"), re.MULTILINE)
     cluster.gluster(*disable.replace("photos", volume.name).split())
     assert "granular-entry-heal disable" in volume.volfile
 
 
-OWN_SPEC = PAGE.read_text().partition("## Use a volume in your own spec\n")[2].partition("\n## ")[0]
+OWN_SPEC = section("reference/glusterfs.md", "Use a volume in your own spec")
 
 
 @pytest.mark.nightly
@@ -269,15 +268,13 @@ def test_guide_example_wraps_cluster_volume_in_own_spec(
 @pytest.mark.nightly
 def test_documented_tls_setup_works_on_cluster_volume(cluster: Cluster, tmp_path: Path) -> None:
     volume = cluster.volume("secret", bricks=1)
-    [make] = re.findall(
-        r"^```sh\n(openssl .*?)^```$", PAGE.with_name("servers.md").read_text(), re.MULTILINE | re.DOTALL
-    )
+    [(_, make)] = FENCE.findall(section("reference/translators/protocol-server.md", "Certificates of your own"))
     make = make.replace("DNS:$name", f"IP:{cluster.host}")
     subprocess.run(["sh", "-e", "-c", make], cwd=tmp_path, capture_output=True, check=True)
     at_server = {"own_cert": "srv1/glusterfs.pem", "private_key": "srv1/glusterfs.key", "ca_list": "srv1/glusterfs.ca"}
     volume.set(**{f"ssl_{option}": str(tmp_path / file) for option, file in at_server.items()})
 
-    [switch] = re.findall(r"^```sh\n(gluster .*?)^```$", PAGE.read_text(), re.MULTILINE | re.DOTALL)
+    [(_, switch)] = FENCE.findall(section("reference/glusterfs.md", "Connect with TLS"))
     for line in switch.replace("photos", volume.name).splitlines():
         cluster.gluster(*line.split()[1:])
 

@@ -31,8 +31,9 @@ CONTENTS = "the-contents-of-a-private-file"
 
 
 def guide(words):
-    """Return the guide's shell example that contains `words`."""
-    (block,) = (text for language, text in code_blocks("docs/guide/deploy.md") if language == "sh" and words in text)
+    """Return the manual's shell example that contains `words`."""
+    blocks = code_blocks("docs/guide/deploy.md") + code_blocks("docs/reference/deployments.md")
+    (block,) = (text for language, text in blocks if language == "sh" and words in text)
     return block
 
 
@@ -719,9 +720,9 @@ def test_blame_mirror_is_converted_by_guide_commands():
         install_cluster(network)
         app.run(f"echo old >{POINT}/f")
 
-        conversion = dict(code_blocks("docs/guide/strict-writes.md"))
-        apply_diff(network.directory / "cluster/client/data.vol", conversion["diff"])
-        follow(network, conversion["sh"].splitlines())
+        opt_in = dict(code_blocks("docs/guide/blame-rules.md"))["diff"]
+        apply_diff(network.directory / "cluster/client/data.vol", opt_in)
+        follow(network, guide("volgraph convert").splitlines())
         wait_until_active(app, MOUNT)
         assert app.output(f"echo new >>{POINT}/f; cat {POINT}/f").split() == ["old", "new"]
         wait_until_healthy(app)

@@ -273,7 +273,7 @@ def unchanged_by(*words):
 def test_guide_has_the_steps_that_renew_prints():
     deploy(*(f"srv{number}:/srv/data" for number in (1, 2, 3)), directory="cluster")
     for flag in ("--grow", "--shrink"):
-        (block,) = (text for _, text in code_blocks("docs/guide/deploy.md") if flag in text)
+        (block,) = (text for _, text in code_blocks("docs/reference/deployments.md") if flag in text)
         first, *steps = block.splitlines()
         printed = succeeds(*first.split()[1:]).replace("CLIENT", "app").splitlines()
         assert [line.strip() for line in printed if line.startswith(" ")] == steps

@@ -19,7 +19,7 @@ from tests.support.paths import ROOT
 from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph.graph import State
 
-GUIDE = "docs/guide/deploy.md"
+GUIDE = "docs/reference/deployments.md"
 HOSTS = {f"srv{number}": f"127.0.0.{number}" for number in (1, 2, 3, 4)}
 REMAINING = ("srv2", "srv3", "srv4")
 STUBS = {

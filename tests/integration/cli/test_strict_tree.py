@@ -137,7 +137,7 @@ def test_flat_mirror_becomes_a_tree_beside_a_writer(sites):
     Path("flat.vol").write_text(Path("data.vol").read_text())
 
     def relay(site):
-        text = section("guide/trees.md", "Turn a flat mirror into a strict tree")
+        text = section("reference/stacking.md", "Turn a flat mirror into a strict tree")
         text = re.sub("2411([12])", lambda port: ports[site + port[1]], text)
         specs = iter([f"data.{site}1.vol"] * 2 + ["data.vol"])
         for language, block in FENCE.findall(text.replace("east", site).replace("EAST", site.upper())):

@@ -1,4 +1,4 @@
-"""The examples of the pages on mirrors, strict writes and guarantees run as printed."""
+"""The examples of the pages on mirrors, the blame rules and guarantees run as printed."""
 
 import volgraph
 from tests.support.commands import shell
@@ -27,7 +27,7 @@ def test_conversion_keeps_files_and_can_be_undone(reader):
     (reader.directory / "a").mkdir()
     reader.save("a/note.txt", "hello\n")
 
-    reader.follow(section("guide/strict-writes.md"), edits="data.vol")
+    reader.follow(section("guide/blame-rules.md", "Convert a mirror"), edits="data.vol")
 
     assert mirror_options(reader) == {}
     assert reader.contents("note.txt", *"abc") == {"hello\n"}
@@ -41,7 +41,7 @@ def test_conversion_keeps_files_and_can_be_undone(reader):
 
 
 def test_laptop_writes_while_its_server_is_offline(reader):
-    reader.follow(section("guide/blame-rules.md", "Use disks separately"))
+    reader.follow(section("reference/blame-rules/mirrors.md", "Use disks separately"))
     reader.save("note.txt", "hello\n")
     (server,) = (job for job in reader.jobs if job.args.startswith("volgraph serve"))
 

@@ -52,7 +52,7 @@ class Scenario:
     failing: tuple[str, ...] = ()
     """The commands that exit with 1. All others exit with 0."""
     equal: bool = True
-    """Whether all replicas exist and have the same files at the end."""
+    """Whether several replicas are in place, and have the same files at the end."""
     then: tuple[str, ...] = ()
     """The sections that continue this one."""
     kept: tuple[bytes, ...] = (b"beach\n", b"sunset\n")
@@ -67,7 +67,11 @@ OFFLINE = f"mv {B} offline\n{NEW}"
 HEAL_INFO = "volgraph heal --info photos.vol"
 
 SETUP = (STRICT, PAIR, "Copy files")
-WITH_SERVER = "Use disks separately"  # see test_mirror_pages.py
+CONVERSION = "Convert a mirror"  # see test_mirror_pages.py
+BIT_ROT = "\n".join(
+    f"echo beac{name} > {name}/photos/trip/beach.jpg; touch -r {A}/trip/beach.jpg {name}/photos/trip/beach.jpg"
+    for name in "bc"
+)
 RESTORE = (
     f"volgraph cp trip/beach.jpg photos.vol:/trip/removed.jpg\ncp -a {B} backup\n{NEW}\n"
     f"volgraph rm photos.vol:/trip/removed.jpg\nrm -r {B}; mv backup {B}; echo edited > {B}/trip/beach.jpg"
@@ -77,7 +81,7 @@ SCENARIOS = {
         "", then=("Use commands in a script",), failing=("volgraph cat photos.vol:/missing",), mirror=STRICT
     ),
     "Check health": Scenario("", then=("Heal a replica", "Scrub", "Get alerts"), failing=(HEAL_INFO,), mirror=STRICT),
-    "Troubleshooting": Scenario(OFFLINE, equal=False),
+    "Troubleshooting": Scenario(OFFLINE, mirror=STRICT),
     "Replace a failed disk": Scenario(OFFLINE, kept=(b"beach\n", b"sunset\n", b"new\n"), mirror=STRICT),
     "New disks": Scenario(f"{OFFLINE}\nmkdir {B}", equal=False),
     "Repair a suspect brick": Scenario(f"sed -i 's/suspect 0/suspect 1/' {B}/.glusterfs/volgraph.owner"),
@@ -91,10 +95,14 @@ SCENARIOS = {
         failing=("volgraph status photos.vol",),
     ),
     "Choose a version": Scenario(
-        script("Practise on a split-brain"),
+        f"{BIT_ROT}\n! volgraph scrub photos.vol",
         then=("Review conflict copies",),
         failing=(HEAL_INFO,),
-        kept=(b"Rome\n", b"Lisbon\n"),
+        kept=(b"beach\n", b"beacb\n", b"beacc\n"),
+        mirror=STRICT,
+    ),
+    "Practise on a split-brain": Scenario(
+        script("Practise on a split-brain"), failing=(HEAL_INFO,), kept=(b"Rome\n", b"Lisbon\n")
     ),
     "Discard conflict copies": Scenario(
         f"mv {B} offline\necho of the volume > trip/beach.jpg\nvolgraph cp trip/beach.jpg photos.vol:/trip/\n"
@@ -171,7 +179,7 @@ def follow(run: Run, block: str, failing: tuple[str, ...] = ()) -> None:
 
 def test_every_console_example_has_a_scenario() -> None:
     continued = (title for scenario in SCENARIOS.values() for title in scenario.then)
-    covered = {*SETUP, WITH_SERVER, *SCENARIOS, *continued}
+    covered = {*SETUP, CONVERSION, *SCENARIOS, *continued}
     assert {title for title, blocks in BLOCKS.items() if "console" in dict(blocks)} == covered
     total = sum(len(code_blocks(f"docs/{page}.md")) for page in PAGES)
     assert sum(map(len, BLOCKS.values())) == total, "two sections have the same title"
