@@ -74,6 +74,8 @@ class RestoreOutcome(StrEnum):
 
 @frozen
 class RestoreNote:
+    """An object that was not simply restored, and why."""
+
     outcome: RestoreOutcome
     path: bytes
     reason: str

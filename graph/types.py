@@ -104,7 +104,11 @@ class StatLike(Protocol):
 
 @define
 class Stat:
-    """A synthetic stat result: from a memory brick, from the wire, or merged from several replies."""
+    """A synthetic stat result: from a memory brick, from the wire, or merged from several replies.
+
+    The fields mean the same as in `os.stat_result`. A backend builds its attributes as in
+    `Iatt(gfid, Stat(st_mode=stat.S_IFREG | 0o644, st_size=5))`.
+    """
 
     st_mode: int = 0
     st_nlink: int = 1

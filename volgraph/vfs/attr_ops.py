@@ -33,6 +33,7 @@ class VolumeAttributes:
     def __init__(self, graph: Graph, umask: int | None = None, label: str = "") -> None:
         """Wrap a running graph. `umask` defaults to the process's. With `label`, errors name `label:path`."""
         self.graph = graph
+        """The running graph."""
         self._caller = Caller(graph, host.umask() if umask is None else umask, label, self._is_application)
         self._paths = PathResolver(self._caller)
 

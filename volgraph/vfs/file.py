@@ -148,6 +148,7 @@ class File(Unpicklable):
 
     def __init__(self, caller: Caller, fd: Fd, path: StrPath, mode: Mode) -> None:
         self.name = path
+        """The path with which the file was opened."""
         self._caller = caller
         self._top = caller.top
         self._fd = fd
@@ -378,6 +379,7 @@ class File(Unpicklable):
         return target
 
     async def tell(self) -> int:
+        """Return the position, once the earlier calls that move it have ended."""
         if self._is_busy:
             await self._wait_for_earlier_calls()
         return self._tell()
@@ -410,6 +412,7 @@ class File(Unpicklable):
         await self._change(Translator.fallocate, self._fd, KEEP_SIZE if keep_size else 0, offset, length)
 
     async def stat(self) -> os.stat_result:
+        """Return the current attributes of the file, also after it has been removed."""
         self._check(True)
         return stat_result((await self._query(self._top.fstat, self._fd)).iatt)
 
@@ -424,6 +427,7 @@ class File(Unpicklable):
         return (await self._query(self._top.fgetxattr, self._fd, None)).values
 
     async def set_xattrs(self, values: Mapping[str, bytes]) -> None:
+        """Set these extended attributes. The others stay."""
         self._check(True)
         await self._change(Translator.fsetxattr, self._fd, values)
 
