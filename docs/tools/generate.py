@@ -1,4 +1,4 @@
-"""Write the reference pages that derive from the code: commands, fops, fields, contracts and translators.
+"""Write the reference pages that derive from the code: the API, commands, fops, fields, contracts and translators.
 
 Run it with `make reference`. The pages are committed, so that they can be read and linked without building the site.
 The page of a command or a translator may continue with handwritten details, which are kept.
@@ -16,7 +16,7 @@ from pathlib import Path
 
 import attrs
 
-from docs.tools import contents
+from docs.tools import api, contents
 from volgraph import translators
 from volgraph.cli import COMMAND_ALIASES, COMMANDS, GROUPS
 from volgraph.cli import pages as translator_pages
@@ -276,7 +276,7 @@ FIELDS_INTRODUCTION = """\
 Copy a record with `attrs.evolve(reply, post=iatt)`, and an `Iatt` with `iatt.replaced(size=0)`.
 """
 
-ARGUMENT_TYPES = (types.Call, types.Loc, types.Fd, types.Iatt, types.NewAttributes, types.Flock)
+ARGUMENT_TYPES = (types.Call, types.Loc, types.Fd, types.Iatt, types.Stat, types.NewAttributes, types.Flock)
 
 
 def default_of(field: attrs.Attribute) -> str:
@@ -430,5 +430,5 @@ def pages() -> dict[str, str]:
 if __name__ == "__main__":
     for path, page in pages().items():
         write_page(REFERENCE / path, page)
-    for file, page in pages_with_tables().items():
-        file.write_text(page)
+    for file, page in (pages_with_tables() | api.pages()).items():
+        file.write_text(page, "utf-8")

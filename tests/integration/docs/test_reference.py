@@ -1,22 +1,27 @@
 """The reference is complete, and its generated pages are those that the code produces."""
 
+import ast
 import inspect
-import pydoc
 import re
+from annotationlib import Format
+from collections.abc import Iterator
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType
 
 import pytest
 
-from docs.tools import generate
+from docs.tools import api, generate
 from tests.support.paths import ROOT
-from volgraph import Translator, link, parse, translators
+from volgraph import Translator, Volume, VolumeSync, link, parse, translators
 from volgraph.cli import COMMANDS
 from volgraph.cli.main import main
 from volgraph.cli.pages import DETAILS, GENERATED, by_class, example_of, home_of, pages, write_page
 from volgraph.graph import FOPS, Types, options_of, replies
+from volgraph.sync.file import FileSync
 from volgraph.testing.conformance import contracts
+from volgraph.vfs.file import File
 
 REFERENCE = ROOT / "docs/reference"
 CLASSES = {cls: names for cls, names in by_class(Types()).items() if cls.__module__.startswith("volgraph.")}
@@ -29,6 +34,7 @@ PUBLIC_MODULES = [
     "volgraph.graph.status",
     "volgraph.testing",
     "volgraph.testing.conformance",
+    "volgraph.translators",
     "volgraph.translators.base",
     "volgraph.volspec",
 ]
@@ -70,13 +76,16 @@ def exported(module: ModuleType) -> dict[str, object]:
     return {name: getattr(module, name) for name in names if not inspect.ismodule(getattr(module, name))}
 
 
+def imported(path: str) -> object:
+    module, _, name = path.rpartition(".")
+    return getattr(import_module(module), name)
+
+
 def documented() -> dict[str, list[object]]:
     """Return the objects on the API pages, by the names under which they appear."""
     found: dict[str, list[object]] = {}
-    for page in (REFERENCE / "api").iterdir():
-        for path in re.findall(r"^::: (\S+)", page.read_text(), re.MULTILINE):
-            module, _, name = path.rpartition(".")
-            found.setdefault(name, []).append(getattr(import_module(module), name))
+    for path in api.documented():
+        found.setdefault(path.rpartition(".")[2], []).append(imported(path))
     return found
 
 
@@ -90,13 +99,52 @@ def test_every_exported_name_is_listed_and_has_a_docstring(module: str) -> None:
     assert [name for name, each in definitions.items() if not each.__doc__] == []
 
 
-def test_every_api_page_begins_with_a_command_that_shows_a_docstring() -> None:
-    for page in (REFERENCE / "api").iterdir():
-        _title, _, first_line, *lines = page.read_text().splitlines()
-        (name,) = re.findall(r"`python -m pydoc (\S+)`", first_line)
+def test_api_pages_are_up_to_date() -> None:
+    assert [page.name for page, text in api.pages().items() if page.read_text("utf-8") != text] == [], (
+        "run: make reference"
+    )
 
-        assert f"::: {name}" in lines, page.name
-        assert pydoc.locate(name).__doc__, page.name
+
+def signatures() -> Iterator[tuple[str, object, str]]:
+    """Yield the heading, the object and the printed signature of each function, method and constructor."""
+    for page in api.PAGES.iterdir():
+        for entry in api.ENTRY.finditer(page.read_text("utf-8")):
+            owner = imported(api.full_name(entry[1]))
+            for level, heading, text in re.findall(r"(?ms)^(#+) `(\S+)`\n\n```python\n(.*?)\n```", entry[0]):
+                if re.search(r"(?m)^(class|def|async def) ", text):
+                    yield heading, owner if level == "###" else getattr(owner, heading.partition(".")[2]), text
+
+
+def test_printed_signatures_match_the_running_code() -> None:
+    """The pages are derived from source text, which could misrepresent attrs classes and decorated functions."""
+    compared = 0
+    for heading, actual, text in signatures():
+        if text.startswith("class ") and ": " not in text:
+            continue  # it shows bases instead of parameters
+        (function,) = ast.parse(re.sub(r"^class", "def", text) + ": ...").body
+        given = function.args
+        positional = [each.arg for each in (*given.posonlyargs, *given.args) if each.arg != "cls" or "@" not in text]
+        required = {*positional[: len(positional) - len(given.defaults)]}
+        required |= {each.arg for each, default in zip(given.kwonlyargs, given.kw_defaults, strict=True) if not default}
+        has_init = inspect.isclass(actual) and inspect.isfunction(actual.__init__)
+        callee = partial(actual.__init__, None) if has_init else actual  # a metaclass would hide the parameters
+        parameters = inspect.signature(callee, annotation_format=Format.STRING).parameters.values()
+        named = [each for each in parameters if each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)]
+
+        assert positional == [each.name for each in named if each.kind is not each.KEYWORD_ONLY], heading
+        assert {each.arg for each in given.kwonlyargs} == {each.name for each in named} - {*positional}, heading
+        assert required == {each.name for each in named if each.default is each.empty}, heading
+        compared += 1
+
+    assert compared > 500
+
+
+@pytest.mark.parametrize("cls", [Volume, VolumeSync, File, FileSync], ids=lambda cls: cls.__name__)
+def test_every_method_of_volumes_and_files_is_listed(cls: type) -> None:
+    ours = {name for base in cls.__mro__ if base.__module__.startswith("volgraph.") for name in vars(base)}
+    methods = {name for name in ours if not name.startswith("_") and inspect.isfunction(getattr(cls, name))}
+
+    assert methods == set(re.findall(rf"(?m)^#### `{cls.__name__}\.(\w+)`\n\n```python", read("api/volumes.md")))
 
 
 def test_reply_of_every_fop_is_listed_with_its_fields() -> None:
