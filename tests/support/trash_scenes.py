@@ -2,7 +2,7 @@
 
 import errno
 import posixpath
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 from itertools import product
 from unittest import mock
 
@@ -91,27 +91,50 @@ async def power_loss_keeps_old_versions(loss, replicas="a", first_syncs_fail=Fal
     assert not lost, f"a power loss can take the old versions of {sorted(lost)}"
 
 
-async def removal_beside_rival_loses_no_version(rival, servers="abc", leads=range(-12, 11, 2)):
-    """One client removes a name, some milliseconds before or after another replaces or removes it."""
-
-    async def after(milliseconds, call, *args):
-        await anyio.sleep(max(milliseconds, 0) / 1000)
-        with suppress(FileNotFoundError):
-            await call(*args)
-
+@asynccontextmanager
+async def _two_clients(servers):
     async with scene(under_trash, servers) as made:
         made.network.delay, made.network.pieces = lambda: 0.0005, lambda data: [data]
-        one, two = made.one, made.two
-        for vol in one, two:  # so that each has a batch
+        for vol in made.one, made.two:  # so that each has a batch
             await vol.write_bytes("/warm", b"warm")
             await vol.unlink("/warm")
+        yield made.one, made.two
+
+
+async def _after(milliseconds, call, *args):
+    await anyio.sleep(max(milliseconds, 0) / 1000)
+    with suppress(FileNotFoundError):
+        await call(*args)
+
+
+async def removal_beside_rival_loses_no_version(rival, servers="abc", leads=range(-12, 11, 2)):
+    """One client removes a name, some milliseconds before or after another replaces or removes it."""
+    async with _two_clients(servers) as (one, two):
         for lead in leads:
             path, new = f"/f{lead}", f"/f{lead}.new"
             await two.write_bytes(path, b"old")
             await two.write_bytes(new, b"new")
             async with anyio.create_task_group() as tasks:
-                tasks.start_soon(after, -lead, one.unlink, path)
-                tasks.start_soon(after, lead, *((two.replace, new) if rival == "replace" else (two.unlink,)), path)
+                tasks.start_soon(_after, -lead, one.unlink, path)
+                tasks.start_soon(_after, lead, *((two.replace, new) if rival == "replace" else (two.unlink,)), path)
             places = [path, new, *(item.location for item in await one.list_trash(path) if not item.is_link)]
             found = {await one.read_bytes(each) for each in places if await one.exists(each)}
             assert found == {b"old", b"new"}, f"with a lead of {lead} ms, only {found} is left"
+
+
+async def removal_of_last_two_links_keeps_the_file(rival, servers="abc", leads=range(-4, 5, 2)):
+    """One client removes a hard link, some milliseconds before or after another removes or replaces the other."""
+    async with _two_clients(servers) as (one, two):
+        for lead in leads:
+            first, second, new = f"/first{lead}", f"/second{lead}", f"/new{lead}"
+            await two.write_bytes(first, b"old")
+            await two.link(first, second)
+            await two.write_bytes(new, b"new")
+            await two.listdir("/")  # otherwise its unlink would complete a move
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(_after, -lead, one.unlink, first)
+                tasks.start_soon(_after, lead, *((two.replace, new) if rival == "replace" else (two.unlink,)), second)
+            with suppress(FileNotFoundError):
+                await one.restore_trash(first)
+            assert await one.exists(first), f"with a lead of {lead} ms, the trash has lost the file"
+            assert await one.read_bytes(first) == b"old"

@@ -5,7 +5,11 @@ from functools import partial
 from tests.proofs.mutants.detectors import Mutant
 from tests.proofs.mutants.fencing import by_assertion
 from tests.proofs.mutants.strict import returning, wrapping
-from tests.support.trash_scenes import power_loss_keeps_old_versions, removal_beside_rival_loses_no_version
+from tests.support.trash_scenes import (
+    power_loss_keeps_old_versions,
+    removal_beside_rival_loses_no_version,
+    removal_of_last_two_links_keeps_the_file,
+)
 from volgraph.translators import Trash
 from volgraph.translators.base import Change
 
@@ -43,5 +47,11 @@ TRASH = (
         "an unlink removes whichever file has the name by then",
         wrapping(Change, "call_for_unlink", lambda real, change: change.call),
         by_assertion("acked-writes-kept", partial(removal_beside_rival_loses_no_version, "replace", leads=[-10, -8])),
+    ),
+    Mutant(
+        "T6",
+        "a file is not kept if another client has removed its other link meanwhile",
+        returning(Trash, "_keep_unlinked"),
+        by_assertion("acked-writes-kept", partial(removal_of_last_two_links_keeps_the_file, "unlink", leads=[0])),
     ),
 )

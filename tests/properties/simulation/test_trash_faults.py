@@ -8,6 +8,7 @@ from tests.support.trash_scenes import (
     DURABLE_LOSSES,
     power_loss_keeps_old_versions,
     removal_beside_rival_loses_no_version,
+    removal_of_last_two_links_keeps_the_file,
 )
 from volgraph import testing
 
@@ -26,3 +27,9 @@ def test_directories_whose_sync_was_refused_are_synced_for_the_next_item():
 @pytest.mark.parametrize("rival", ["replace", "unlink"])
 def test_removal_beside_another_client_loses_no_version(rival, servers):
     testing.run(partial(removal_beside_rival_loses_no_version, rival, servers), 0)
+
+
+@pytest.mark.parametrize("servers", ["a", "ab", "abc"], ids=["server", "pair", "three"])
+@pytest.mark.parametrize("rival", ["replace", "unlink"])
+def test_file_is_kept_if_two_clients_remove_its_last_links(rival, servers):
+    testing.run(partial(removal_of_last_two_links_keeps_the_file, rival, servers), 0)

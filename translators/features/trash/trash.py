@@ -6,7 +6,7 @@ import os
 import posixpath
 import stat as mode_bits
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from fnmatch import fnmatchcase
 from functools import partial
 from itertools import pairwise
@@ -501,8 +501,7 @@ class Trash(ChangeHook, Placed):
         elif old.is_dir:
             reply = await self._remove_directory(change.call, old, path, apply)
         elif change.size is None and not change.removes and not change.from_put:
-            reply = await apply()  # a link in the trash would count in st_nlink
-            await self._add_record(change.call, path, self._new_record(RecordKind.LINK, old), change.fop != "unlink")
+            reply = await self._remove_link(change, old, path, apply)
         elif limit := self._exceeded_limit(change, old):
             reply = await self._without_keeping(change, apply, f"it is larger than {limit}")
             self._copied.setdefault(old.gfid, _Interval(self.seams.clock.monotonic()))  # limits the warnings
@@ -678,6 +677,10 @@ class Trash(ChangeHook, Placed):
         return await self._copy(old, place)
 
     async def _copy(self, old: Iatt, place: Loc) -> Gfid:
+        async with self._reading(old.gfid) as source:
+            return await self._copy_from(source, old, place)
+
+    async def _copy_from(self, source: Fd, old: Iatt, place: Loc) -> Gfid:
         """Copy a file with its attributes. It appears at `place` once its data is durable. The caller syncs the entry.
 
         The copy is staged beside `place`, because a move from another directory would cost a mirror several syncs.
@@ -686,18 +689,17 @@ class Trash(ChangeHook, Placed):
         if space.blocks and min(old.size, old.blocks * 512) > space.room:
             raise fail(errno.ENOSPC, self.name)
         temporary, fd = self.temporary_beside(place), Fd(flags=os.O_WRONLY)
-        async with self._reading(old.gfid) as source:
-            made = await self.child.create(self._making(), temporary, fd.flags | os.O_CREAT | os.O_EXCL, 0o600, 0, fd)
-            fd.gfid = temporary.gfid = made.iatt.gfid
-            try:
-                await self._fill(source, fd, old)
-                await self.child.rename(ROOT, temporary, place)
-            except OSError, _CannotKeep:
-                with best_effort(log):
-                    await self.child.unlink(ROOT, temporary)
-                raise
-            finally:
-                self.child.release(fd)
+        made = await self.child.create(self._making(), temporary, fd.flags | os.O_CREAT | os.O_EXCL, 0o600, 0, fd)
+        fd.gfid = temporary.gfid = made.iatt.gfid
+        try:
+            await self._fill(source, fd, old)
+            await self.child.rename(ROOT, temporary, place)
+        except OSError, _CannotKeep:
+            with best_effort(log):
+                await self.child.unlink(ROOT, temporary)
+            raise
+        finally:
+            self.child.release(fd)
         return fd.gfid
 
     async def _sync_item(self, batch: _Batch, path: str, item: Gfid) -> None:
@@ -758,6 +760,32 @@ class Trash(ChangeHook, Placed):
         await copy_attributes(self.child, ROOT, Loc(copy.gfid), new, copied)
         await self.child.fsync(ROOT, copy)
         await self.child.flush(ROOT, copy)
+
+    async def _remove_link[R](self, change: Change, old: Iatt, path: str, apply: Callable[[], Awaitable[R]]) -> R:
+        """Remove one of several names, and only record it: a link in the trash would count in st_nlink.
+
+        Another client may do the same to the other names. So the file is held open, and copied if it has none left.
+        """
+        async with AsyncExitStack() as stack:
+            held = None
+            if old.is_file and self._is_shared() and not self._exceeded_limit(change, old):
+                with best_effort(log), suppress(_CannotKeep):  # a file that cannot be read can still be removed
+                    held = await stack.enter_async_context(self._reading(old.gfid))
+            reply = await apply()
+            try:
+                if held is not None and not (await self.child.fstat(ROOT, held)).iatt.nlink:
+                    await self._keep_unlinked(change, old, path, held)
+                    return reply
+            except (OSError, _CannotKeep) as error:  # the removal has succeeded
+                log.warning("%s: %r may have lost its last link without being kept: %s", self.name, path, error)
+        await self._add_record(change.call, path, self._new_record(RecordKind.LINK, old), change.fop != "unlink")
+        return reply
+
+    async def _keep_unlinked(self, change: Change, old: Iatt, path: str, held: Fd) -> None:
+        call, put = change.call.with_xdata(None), partial(self._copy_from, held, old)
+        batch, place, copy = await self._store(call, path, put, overwritten=change.fop != "unlink")
+        await self._finish_removal(change, old, _Copy(batch, path, Loc(copy, place.parent, place.name)), by_copy=True)
+        await self._sync_item(batch, path, copy)
 
     async def _remove_directory[R](self, call: Call, old: Iatt, path: str, apply: Callable[[], Awaitable[R]]) -> R:
         xattrs: Mapping[str, bytes] | None
