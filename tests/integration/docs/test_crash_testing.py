@@ -1,9 +1,9 @@
-"""The example of docs/guide/crash-testing.md fails as shown, and passes with the corrected function."""
+"""The example of docs/reference/crash-testing.md fails as shown, and passes with the corrected function."""
 
 from tests.support.commands import shell
 from tests.support.docs import code_blocks, contains_excerpt
 
-PROGRAM, REPORT, CORRECTION = (text for _, text in code_blocks("docs/guide/crash-testing.md"))
+PROGRAM, REPORT, CORRECTION = (text for _, text in code_blocks("docs/reference/crash-testing.md"))
 
 
 def test_crash_testing_example_fails_as_documented(tmp_path):

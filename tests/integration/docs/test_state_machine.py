@@ -1,11 +1,11 @@
-"""The example of docs/guide/state-machine.md passes, and reports a stack that ignores fsync."""
+"""The example of docs/reference/state-machine.md passes, and reports a stack that ignores fsync."""
 
 import pytest
 
 from tests.support.docs import code_blocks
 from volgraph.testing import CheckFailed
 
-((_, EXAMPLE),) = code_blocks("docs/guide/state-machine.md")
+((_, EXAMPLE),) = code_blocks("docs/reference/state-machine.md")
 UNSAFE = """
 from volgraph import Translator
 from volgraph.graph import Changed

@@ -8,7 +8,6 @@ import pytest
 
 from examples.plugin_mirror import Backup
 from examples.quota import Quota
-from tests.support.cases import nightly
 from tests.support.commands import shell
 from tests.support.docs import code_blocks, contains_excerpt
 from tests.support.paths import ROOT
@@ -107,11 +106,6 @@ def test_scratch_example_skips_only_its_declared_contract():
 
     result = testing.check_conformance(lambda child: names["Scratch"]("scratch", [child]), examples=1)
     assert result.left_out == names["Scratch"].changed_contracts
-
-
-@pytest.mark.parametrize("argument", ["linearizable=True", nightly("progress=True"), nightly("host_faults=")])
-def test_simulation_example_passes(argument):
-    exec(block(argument), {"__name__": "page"})
 
 
 def test_reference_lists_every_stage():

@@ -277,7 +277,7 @@ def test_documented_recipe_table_matches_crash_check():
         for name, recipe in recipes.RECIPES.items()
     ]
 
-    assert "\n".join(rows) in (ROOT / "docs/reference/checks.md").read_text()
+    assert "\n".join(rows) in (ROOT / "docs/reference/crash-testing.md").read_text()
 
 
 def test_report_notes_loss_that_ext4_rules_out():

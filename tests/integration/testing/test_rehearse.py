@@ -24,7 +24,7 @@ from volgraph.testing.rehearsal.deployment import deploy
 from volgraph.testing.rehearsal.stage import SAFETY, Column
 from volgraph.volspec import parse
 
-PAGE = "docs/guide/rehearse.md"
+PAGE = "docs/reference/commands/rehearse.md"
 OPT_OUT = "strict-writes off"
 NO_QUORUM = "quorum-type none"
 
@@ -453,9 +453,9 @@ def test_rehearsal_runs_and_draws_inside_an_event_loop():
     assert "DESTROYED" in story.svg()
 
 
-def test_guide_examples_run_as_shown(tmp_path, monkeypatch):
+def test_documented_examples_run_as_shown(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    (_, session), (_, program) = code_blocks(PAGE)
+    _, (_, session), (_, program) = code_blocks(PAGE)
     init, _, line, output = session.split("\n", 3)
 
     assert command(*init.split()[2:]).returncode == 0

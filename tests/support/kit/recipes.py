@@ -1,4 +1,4 @@
-"""The usual ways to replace a file. docs/reference/checks.md has them as a table."""
+"""The usual ways to replace a file. docs/reference/crash-testing.md has them as a table."""
 
 import os
 import shutil
