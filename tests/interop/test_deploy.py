@@ -19,6 +19,7 @@ import pytest
 
 from tests.support.containers import private_network
 from tests.support.docs import code_blocks
+from tests.support.paths import ROOT
 from tests.support.reloading import apply_diff
 from tests.support.waiting import HANG_SECONDS, wait_until
 
@@ -628,7 +629,8 @@ def printed_steps(network, line):
 
 @pytest.mark.nightly
 def test_upload_service_runs_without_root_and_uses_an_added_server():
-    source, uploads, *_ = (text for kind, text in code_blocks("docs/guide/web-services.md") if kind == "python")
+    source, _ = (text for kind, text in code_blocks("docs/guide/web-services.md") if kind == "python")
+    uploads = (ROOT / "examples/web/uploads.py").read_text()
     uvicorn = f"setpriv --reuid={ANNA} --regid={STAFF} --clear-groups python -m uvicorn app:app --app-dir /srv"
     with own_cluster(4) as network:
         first, *_, added, app = network.hosts

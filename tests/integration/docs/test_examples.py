@@ -29,7 +29,7 @@ EXAMPLES = ROOT / "examples"
 SPECS = sorted(
     path for suffix in ("*.vol", "*.yaml") for path in EXAMPLES.rglob(suffix) if "${" not in path.read_text()
 )
-"""The specs that need no parameters. test_library_pages.py runs the others."""
+"""The specs that need no parameters. test_network_pages.py runs the others."""
 
 
 def test_index_links_to_every_example() -> None:

@@ -1,4 +1,4 @@
-"""The web applications of docs/guide/web-services.md run under uvicorn and gunicorn, with several workers."""
+"""The web applications of docs/guide/web-services.md and examples/web run with several workers."""
 
 import os
 import re
@@ -26,7 +26,8 @@ pytest.importorskip("uvicorn")
 
 PAGE = "docs/guide/web-services.md"
 EXAMPLES = dict(code_blocks(PAGE))
-ASGI, UPLOADS, OUTAGE_TEST, WSGI, _ = (text for language, text in code_blocks(PAGE) if language == "python")
+ASGI, OUTAGE_TEST = (text for language, text in code_blocks(PAGE) if language == "python")
+WSGI = (ROOT / "examples/web/flask_app.py").read_text()
 WORKERS = 3
 LOCAL_STACK = """
 import os
@@ -38,7 +39,7 @@ stack = Afr("mirror", bricks)
 
 @pytest.fixture(autouse=True)
 def shared_module(tmp_path):
-    (tmp_path / "uploads.py").write_text(UPLOADS)
+    shutil.copy(ROOT / "examples/web/uploads.py", tmp_path)
 
 
 @pytest.fixture
@@ -158,8 +159,8 @@ def test_outage_example_passes_with_the_fixtures_of_the_testing_guide(reader):
 
 @contextmanager
 def gunicorn(directory):
-    """Run the guide's command, and yield its port."""
-    (command,) = re.findall(r"`(gunicorn .*?)`", (ROOT / PAGE).read_text())
+    """Run the example's command, and yield its port."""
+    (command,) = re.findall(r"Run it with: (.*)", WSGI)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         argv = [sys.executable, "-m", *command.split(), "--bind", f"fd://{listener.fileno()}"]
         env = os.environ | dict.fromkeys(("HOME", "XDG_RUNTIME_DIR"), str(directory))
@@ -176,7 +177,7 @@ def test_preloaded_workers_store_uploads_while_a_server_is_killed(tmp_path):
             servers[0].kill()
         return request(port, "PUT", f"/{number}", b"%d" % number), request(port, "GET", f"/{number}")
 
-    (tmp_path / "wsgi.py").write_text(WSGI + 'vol.exists("/")  # the master connects too\n')
+    (tmp_path / "flask_app.py").write_text(WSGI + 'vol.exists("/")  # the master connects too\n')
     with served_mirror(tmp_path) as servers, gunicorn(tmp_path) as port, ThreadPoolExecutor(4) as clients:
         replies = list(clients.map(upload, range(24)))
         check_if_match(port)
@@ -185,7 +186,7 @@ def test_preloaded_workers_store_uploads_while_a_server_is_killed(tmp_path):
 
 
 def test_service_starts_while_its_servers_are_down(tmp_path):
-    (tmp_path / "wsgi.py").write_text(WSGI)
+    (tmp_path / "flask_app.py").write_text(WSGI)
     with served_mirror(tmp_path) as servers:
         for server in servers:
             server.stop()
@@ -199,7 +200,7 @@ def test_service_starts_while_its_servers_are_down(tmp_path):
 POOL = """
 import json, multiprocessing, os, sys
 from concurrent.futures import ProcessPoolExecutor
-from wsgi import app, vol
+from flask_app import app, vol
 
 def upload(number):
     if number == 6:
@@ -214,7 +215,7 @@ with ProcessPoolExecutor(3, multiprocessing.get_context("fork")) as pool:
 
 
 def test_process_pool_stores_uploads_and_dropped_files_while_a_server_is_killed(tmp_path):
-    (tmp_path / "wsgi.py").write_text(WSGI)
+    (tmp_path / "flask_app.py").write_text(WSGI)
     with served_mirror(tmp_path) as servers:
         argv = [sys.executable, "-c", POOL, str(servers[0].process.pid)]
         subprocess.run(argv, cwd=tmp_path, check=True, timeout=HANG_SECONDS)

@@ -1,6 +1,7 @@
-"""No broken, partial or conditional upload damages a file of the services in docs/guide/web-services.md."""
+"""No broken, partial or conditional upload damages a file of the guide's web service, or of those in examples/web."""
 
 import os
+import shutil
 import socket
 import subprocess
 import sys
@@ -12,28 +13,10 @@ import pytest
 import volgraph
 from tests.support.docs import code_blocks
 from tests.support.mirrors import recommended_memory_mirror
+from tests.support.paths import ROOT
 from tests.support.waiting import HANG_SECONDS
 
-SOURCES = {
-    text.split()[1]: text for language, text in code_blocks("docs/guide/web-services.md") if language == "python"
-}
-DJANGO_PROJECT = """
-from django.conf import settings
-from django.core.wsgi import get_wsgi_application
-from django.http import HttpResponse
-from django.urls import path
-from uploads import path_of
-from views import store, vol
-
-def document(request, number):
-    if request.method == "PUT":
-        return store(request, number)
-    stored = path_of(number)
-    return HttpResponse(vol.read_bytes(stored)) if vol.exists(stored) else HttpResponse(status=404)
-
-settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"])
-urlpatterns, app = [path("<int:number>", document)], get_wsgi_application()
-"""
+ASGI, _ = (text for language, text in code_blocks("docs/guide/web-services.md") if language == "python")
 WSGIREF = """
 import importlib, socket, sys
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
@@ -45,7 +28,7 @@ server.setup_environ()
 server.set_app(importlib.import_module(sys.argv[1]).app)
 server.serve_forever()
 """
-MODULES = {"starlette": "app", "flask": "wsgi", "django": "project"}
+MODULES = {"starlette": "app", "flask": "flask_app", "django": "django_app"}
 
 OLD, NEW = b"<html>old</html>", b"hello"
 LENGTH, CHUNKED = "Content-Length: 5", "Transfer-Encoding: chunked"
@@ -101,9 +84,8 @@ COMPLETE = {
 def serving(framework, server, directory):
     """Run one worker on a mirror in its memory, and yield its port."""
     pytest.importorskip(framework)
-    files = SOURCES | {"project.py": DJANGO_PROJECT}
-    for name, text in files.items():
-        (directory / name).write_text(text)
+    shutil.copytree(ROOT / "examples/web", directory, dirs_exist_ok=True)
+    (directory / "app.py").write_text(ASGI)
     volgraph.to_spec(recommended_memory_mirror()).save(directory / "data.vol")
     with socket.create_server(("127.0.0.1", 0)) as listener:
         module, fd = MODULES[framework], listener.fileno()
@@ -129,7 +111,7 @@ def request(port, method, number, body=None):
 
 def upload(port, number, headers, body, *, hangs_up=False):
     """Send exactly these headers and bytes. Return the status, or None if the server has just disconnected."""
-    head = "\r\n".join([f"PUT /{number} HTTP/1.1", "Host: test", "Connection: close", *headers, "", ""])
+    head = "\r\n".join([f"PUT /{number} HTTP/1.1", "Host: localhost", "Connection: close", *headers, "", ""])
     with socket.create_connection(("127.0.0.1", port), HANG_SECONDS) as peer, peer.makefile("rb") as reply:
         peer.sendall(head.encode("latin-1") + body)
         if hangs_up:
@@ -172,5 +154,4 @@ def test_only_a_whole_upload_whose_conditions_hold_replaces_a_file(tmp_path, fra
     assert statuses == {name: status for name, (*_, status, _) in complete.items()}
     assert [name for name, (*_, contents) in complete.items() if stored[name] != contents] == []
     assert (creations, created) == ([200, 412], NEW)
-    if framework != "django":  # its recipe has no download
-        assert headers["Content-Type"] == "application/octet-stream"
+    assert headers["Content-Type"] == "application/octet-stream"

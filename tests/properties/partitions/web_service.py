@@ -25,6 +25,7 @@ from tests.support.partitions.load import describe_timeouts, overloaded
 from tests.support.partitions.relay import LOOPBACK
 from tests.support.partitions.replicas import REPLICAS
 from tests.support.partitions.runner import Plan, Run
+from tests.support.paths import ROOT
 from tests.support.waiting import HANG_SECONDS
 
 WORKERS, UPLOADERS, DOCUMENTS = 4, 16, 8
@@ -38,7 +39,8 @@ def start_service(run):
     ports = {name: server.port for name, server in run.servers.items()}
     spec = mirror_spec(ports, *run.plan.options, ping=None)
     (run.directory / "data.vol").write_text(spec)
-    source, uploads, *_ = (text for kind, text in code_blocks("docs/guide/web-services.md") if kind == "python")
+    source, _ = (text for kind, text in code_blocks("docs/guide/web-services.md") if kind == "python")
+    uploads = (ROOT / "examples/web/uploads.py").read_text()
     (run.directory / "uploads.py").write_text(uploads)
     (run.directory / "app.py").write_text(source + "\nlogging.basicConfig(level=logging.INFO)\n")
     listener = run.enter_context(socket.create_server((LOOPBACK, 0)))
