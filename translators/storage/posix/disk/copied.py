@@ -26,7 +26,7 @@ from volgraph.translators.storage.strict.parking import PARKING_GFID, parse_park
 
 from .brick import LINK_REFUSED, Brick
 from .handles import NEW, handle_name
-from .paths import NOWHERE, READ_FILE, Place, is_at, itself, list_directory, where
+from .paths import NOWHERE, READ_FILE, Place, is_at, itself, list_directory, touch, where
 from .recovery import all_handles
 from .space import FULL
 lazy from .sidecar import SidecarMetadata
@@ -76,16 +76,12 @@ def restore_hard_links(brick: Brick, directory: str) -> None:
                 disk.utime(CANARY, dir_fd=fd, follow_symlinks=False)
             return
     if is_split:
-        _touch(brick, CANARY)  # the sample cannot detect an interrupted run
+        touch(disk, CANARY, fd)  # the sample cannot detect an interrupted run
         disk.fsync(fd)
         _relink(brick, directory, _files_by_xattr(brick, directory))
     with ignoring(log, *FULL):
-        _touch(brick, CANARY_LINK)
+        touch(disk, CANARY_LINK, fd)
         _link_over(brick, fd, CANARY_LINK, fd, CANARY)
-
-
-def _touch(brick: Brick, name: bytes) -> None:
-    brick.disk.close(brick.disk.open(name, os.O_CREAT | os.O_WRONLY | os.O_NOFOLLOW, 0o600, dir_fd=brick.fd))
 
 
 def _has_split_handles(brick: Brick) -> bool:

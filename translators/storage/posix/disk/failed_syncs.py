@@ -20,7 +20,7 @@ from volgraph.translators.storage.strict.watch_table import WatchTable
 
 from .handles import handle_name, sync_directory
 from .lockfile import BrickOwner
-from .paths import READ_DIRECTORY, Where
+from .paths import Where, list_directory, touch
 
 log = get_logger("posix")
 
@@ -150,7 +150,7 @@ class DiskFailedSyncs(FailedSyncs):
             with suppress(FileExistsError):
                 disk.mkdir(DIRECTORY, 0o700, dir_fd=self._fd)
             for gfid in new:
-                disk.close(disk.open(_marker(gfid), os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600, dir_fd=self._fd))
+                touch(disk, _marker(gfid), self._fd)
             sync_directory(disk, self._fd, DIRECTORY)
             disk.fsync(self._fd)
         except OSError as error:
@@ -176,21 +176,14 @@ class DiskFailedSyncs(FailedSyncs):
             self._owner.distrust()
 
     def _handles(self) -> Iterator[Gfid]:
-        for outer in self._names_in(b"."):
-            for inner in self._names_in(outer) if len(outer) == 2 else ():
+        for outer in list_directory(self._disk, self._fd, b"."):
+            for inner in list_directory(self._disk, self._fd, outer) if len(outer) == 2 else ():
                 yield from self._gfids_in(outer + b"/" + inner)
 
     def _gfids_in(self, directory: bytes) -> Iterator[Gfid]:
-        for name in self._names_in(directory):
+        for name in list_directory(self._disk, self._fd, directory):
             with suppress(ValueError):
                 yield Gfid.from_text(os.fsdecode(name))
-
-    def _names_in(self, directory: bytes) -> list[bytes]:
-        fd = self._disk.open(directory, READ_DIRECTORY, dir_fd=self._fd)
-        try:
-            return [*map(os.fsencode, self._disk.listdir(fd))]
-        finally:
-            self._disk.close(fd)
 
 
 def _marker(gfid: Gfid) -> bytes:

@@ -21,6 +21,7 @@ from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import Code, Problem, refusal
 
 from .diagnose import HUNG, brick_at
+from .space import FULL
 
 # --- worker threads ---------------------------------------------------------------------------------------------------
 
@@ -171,7 +172,6 @@ LOCATION_SECONDS = 5.0
 ON_DEMAND_SECONDS = 1.0
 """How long a call waits for an on-demand check, and the minimum interval between such checks."""
 
-_FULL = frozenset((errno.ENOSPC, errno.EDQUOT))
 RESTORED = "restored"
 """The problem code for a health check file that is older than the last one written."""
 
@@ -227,7 +227,7 @@ def examine(
         try:
             file = disk.open(FILE_NAME, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600, dir_fd=glusterfs_fd)
         except OSError as error:
-            if error.errno not in _FULL or (last is not None and last.text):
+            if error.errno not in FULL or (last is not None and last.text):
                 raise
             return disk.fstatvfs(glusterfs_fd)  # the inodes have run out before the first check
         try:
@@ -244,7 +244,7 @@ def examine(
                 last.text = text
                 last.on_written(text)
         except OSError as error:
-            if error.errno not in _FULL:
+            if error.errno not in FULL:
                 raise
         finally:
             disk.close(file)

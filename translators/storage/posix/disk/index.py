@@ -32,7 +32,7 @@ from volgraph.translators.storage.strict.parking import RECORD_KEY
 
 from .handles import handle_name
 from .metadata import InodeMetadata
-from .paths import Where
+from .paths import Where, touch
 from .space import FULL, Ballast
 
 # --- the on-disk heal index -------------------------------------------------------------------------------------------
@@ -168,7 +168,7 @@ class DiskIndex:
 
     def _touch(self, name: bytes) -> None:
         try:
-            self.disk.close(self.disk.open(name, os.O_CREAT | os.O_WRONLY | os.O_NOFOLLOW, 0o600, dir_fd=self.fd))
+            touch(self.disk, name, self.fd)
         except OSError as error:
             if error.errno not in SHORTAGE:
                 raise

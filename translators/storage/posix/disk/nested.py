@@ -19,7 +19,7 @@ from volgraph.graph.status import Code, Impact, Problem, Remedy
 from volgraph.translators.common.mountpoints import NO_TABLE
 
 from .brick import Brick
-from .paths import READ_DIRECTORY, Found, link_to
+from .paths import READ_DIRECTORY, READ_FILE, Found, link_to, open_descriptor
 
 if IS_LINUX:
     import fcntl
@@ -142,23 +142,19 @@ def _is_vacant(brick: Brick, path: bytes) -> bool:
 
 
 def _is_empty(brick: Brick, found: Found) -> bool:
-    fd = brick.disk.open(found.name, READ_DIRECTORY, dir_fd=found.dir_fd)
-    try:
-        with brick.disk.scandir(fd) as entries:
-            return not any(True for _ in entries)
-    finally:
-        brick.disk.close(fd)
+    disk = brick.disk
+    with open_descriptor(disk, found.name, READ_DIRECTORY, dir_fd=found.dir_fd) as fd, disk.scandir(fd) as entries:
+        return not any(True for _ in entries)
 
 
 def _remembered(brick: Brick) -> list[bytes]:
     """Return the stored mount points. A file of another version has none."""
     disk, data = brick.disk, b""
-    with ignoring(log, errno.ENOENT, errno.EACCES):
-        fd = disk.open(MOUNT_POINTS, os.O_RDONLY | os.O_NOFOLLOW, dir_fd=brick.fd)
-        try:
-            data = disk.pread(fd, disk.fstat(fd).st_size, 0)
-        finally:
-            disk.close(fd)
+    with (
+        ignoring(log, errno.ENOENT, errno.EACCES),
+        open_descriptor(disk, MOUNT_POINTS, READ_FILE, dir_fd=brick.fd) as fd,
+    ):
+        data = disk.pread(fd, disk.fstat(fd).st_size, 0)
     paths = data.removeprefix(VERSION).split(b"\0")[:-1] if data.startswith(VERSION) else []
     return [path for path in paths if {b"", b".", b".."}.isdisjoint(path.split(b"/"))]
 
@@ -169,11 +165,8 @@ def _remember(brick: Brick, points: Sequence[bytes]) -> None:
     with ignoring(log, errno.ENOENT):
         disk.unlink(MOUNT_POINTS, dir_fd=brick.fd)
     if points:
-        fd = disk.open(MOUNT_POINTS, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644, dir_fd=brick.fd)
-        try:
+        with open_descriptor(disk, MOUNT_POINTS, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644, dir_fd=brick.fd) as fd:
             disk.pwrite(fd, VERSION + b"".join(path + b"\0" for path in points), 0)
-        finally:
-            disk.close(fd)
 
 
 # --- btrfs subvolumes -------------------------------------------------------------------------------------------------

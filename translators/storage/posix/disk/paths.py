@@ -3,7 +3,8 @@
 import errno
 import os
 import stat as mode_bits
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import lru_cache
 
 from attrs import define
@@ -45,13 +46,25 @@ def link_to(fd: int) -> bytes:
     return b"/proc/self/fd/%d" % fd
 
 
-def list_directory(disk: Disk, dir_fd: int | None, path: bytes = b".") -> list[bytes]:
-    """Return the names in a directory. It is opened again, so the position of `dir_fd` does not change."""
-    fd = disk.open(path, READ_DIRECTORY, dir_fd=dir_fd)
+@contextmanager
+def open_descriptor(disk: Disk, path: bytes | str, flags: int, *mode: int, dir_fd: int | None = None) -> Iterator[int]:
+    """Open a file for the duration of a block. Hot paths use `try`, which is faster."""
+    fd = disk.open(path, flags, *mode, dir_fd=dir_fd)
     try:
-        return [os.fsencode(name) for name in disk.listdir(fd)]
+        yield fd
     finally:
         disk.close(fd)
+
+
+def touch(disk: Disk, name: bytes, dir_fd: int) -> None:
+    """Create an empty, private file, unless it exists."""
+    disk.close(disk.open(name, os.O_CREAT | os.O_WRONLY | os.O_NOFOLLOW, 0o600, dir_fd=dir_fd))
+
+
+def list_directory(disk: Disk, dir_fd: int | None, path: bytes = b".") -> list[bytes]:
+    """Return the names in a directory. It is opened again, so the position of `dir_fd` does not change."""
+    with open_descriptor(disk, path, READ_DIRECTORY, dir_fd=dir_fd) as fd:
+        return [os.fsencode(name) for name in disk.listdir(fd)]
 
 
 @define(eq=False)

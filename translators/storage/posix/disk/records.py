@@ -42,7 +42,7 @@ from volgraph.translators.storage.missed_changes import NO_SPACE, ChangeJournal,
 
 from .handles import NEW, handle_name
 from .index import INDEX_DIRECTORY
-from .paths import Where, itself
+from .paths import Where, itself, open_descriptor
 from .space import FULL, Ballast
 
 NAMES = INDEX_DIRECTORY + b"/" + ENTRY_CHANGES.encode()
@@ -113,11 +113,8 @@ class Overflow:
 
     @contextmanager
     def _opened(self, flags: int = os.O_WRONLY | os.O_CREAT) -> Iterator[int]:
-        file = self.disk.open(OVERFLOW, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600, dir_fd=self.fd)
-        try:
+        with open_descriptor(self.disk, OVERFLOW, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600, dir_fd=self.fd) as file:
             yield file
-        finally:
-            self.disk.close(file)
 
 
 @define(eq=False)

@@ -25,7 +25,7 @@ from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Gfid, fail
 from volgraph.graph.logs import best_effort, get_logger
 
 from .handles import sync_directory
-from .paths import READ_FILE, Found, Place, is_gone, list_directory
+from .paths import READ_FILE, Found, Place, is_gone, list_directory, open_descriptor
 from .set_aside import SetAsideBrick, copy_contents
 from .space import Reserve
 
@@ -139,11 +139,8 @@ class Rescue:
             if root_handle := self.brick.handles.stat(ROOT_GFID):
                 self._brick_created_ns = root_handle.st_mtime_ns
         with best_effort(log), suppress(FileNotFoundError):
-            fd = disk.open(DISCOVERIES, READ_FILE, dir_fd=self.brick.fd)
-            try:
+            with open_descriptor(disk, DISCOVERIES, READ_FILE, dir_fd=self.brick.fd) as fd:
                 data = disk.pread(fd, disk.fstat(fd).st_size, 0)
-            finally:
-                disk.close(fd)
             disk.unlink(DISCOVERIES, dir_fd=self.brick.fd)
         while offset + RECORD.size <= len(data):
             gfid, time, parent, is_refused, length = RECORD.unpack_from(data, offset)
@@ -165,11 +162,8 @@ class Rescue:
         ):
             with best_effort(log):
                 flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW
-                fd = disk.open(DISCOVERIES, flags, 0o600, dir_fd=self.brick.fd)
-                try:
+                with open_descriptor(disk, DISCOVERIES, flags, 0o600, dir_fd=self.brick.fd) as fd:
                     disk.pwrite(fd, data, 0)
-                finally:
-                    disk.close(fd)
 
     # --- rescuing ----------------------------------------------------------------------------------------------------
 

@@ -8,8 +8,8 @@ import errno
 import os
 import re
 import time
-from collections.abc import Mapping
-from contextlib import ExitStack, suppress
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Protocol
 
 from attrs import define, field
@@ -20,7 +20,7 @@ from volgraph.graph.runtime.syscalls import Disk
 
 from .handles import sync_directory
 from .parking import Parking, ParkingBrick
-from .paths import NOWHERE, Found, link_to, list_directory
+from .paths import NOWHERE, Found, link_to, list_directory, open_descriptor
 from .records import StampTable
 
 log = get_logger("posix")
@@ -31,22 +31,27 @@ OUT_OF_BAND = "directly on the brick"
 REPLICATION_XATTRS = ("trusted.afr.", "trusted.glusterfs.", "trusted.volgraph.")
 
 
-def copy_contents(disk: Disk, source: int, dir_fd: int, path: bytes) -> None:
-    """Copy an open file to a new one, and sync that. A failure leaves no new file."""
-    target, offset = disk.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=dir_fd), 0
+@contextmanager
+def _new_file(disk: Disk, dir_fd: int, path: bytes) -> Iterator[int]:
+    """Create a file, and sync it at the end of the block. A failure leaves no new file."""
     with ExitStack() as undo:
-        undo.callback(disk.unlink, path, dir_fd=dir_fd)
-        try:
-            while data := disk.pread(source, COPY_BYTES, offset):
-                if data == bytes(len(data)):
-                    offset = _next_data(disk, source, offset + len(data))
-                else:
-                    offset += disk.pwrite(target, data, offset)
-            disk.ftruncate(target, offset)
+        with open_descriptor(disk, path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=dir_fd) as target:
+            undo.callback(disk.unlink, path, dir_fd=dir_fd)
+            yield target
             disk.fsync(target)
-        finally:
-            disk.close(target)
         undo.pop_all()
+
+
+def copy_contents(disk: Disk, source: int, dir_fd: int, path: bytes) -> None:
+    """Copy an open file to a `_new_file`, and keep its holes."""
+    offset = 0
+    with _new_file(disk, dir_fd, path) as target:
+        while data := disk.pread(source, COPY_BYTES, offset):
+            if data == bytes(len(data)):
+                offset = _next_data(disk, source, offset + len(data))
+            else:
+                offset += disk.pwrite(target, data, offset)
+        disk.ftruncate(target, offset)
 
 
 def _next_data(disk: Disk, fd: int, offset: int) -> int:
@@ -69,17 +74,10 @@ def dump_xattrs(name: bytes, xattrs: Mapping[str, bytes]) -> bytes:
 
 
 def _write_file(disk: Disk, dir_fd: int, path: bytes, data: bytes) -> None:
-    """Create a file, and sync it. A failure leaves no new file."""
-    target, offset = disk.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=dir_fd), 0
-    with ExitStack() as undo:
-        undo.callback(disk.unlink, path, dir_fd=dir_fd)
-        try:
-            while offset < len(data):
-                offset += disk.pwrite(target, data[offset:], offset)
-            disk.fsync(target)
-        finally:
-            disk.close(target)
-        undo.pop_all()
+    offset = 0
+    with _new_file(disk, dir_fd, path) as target:
+        while offset < len(data):
+            offset += disk.pwrite(target, data[offset:], offset)
 
 
 class SetAsideBrick(ParkingBrick, Protocol):

@@ -18,7 +18,7 @@ from volgraph.graph.options import OptionType, Share, percent, share
 from volgraph.graph.runtime.seams import Clock
 from volgraph.graph.runtime.syscalls import Disk
 
-from .paths import exists
+from .paths import exists, touch
 
 log = get_logger("posix")
 
@@ -85,7 +85,7 @@ class Ballast:
             self.short = self.short and self.held < size
         with best_effort(log):
             for name in SPARE_INODES[self._inodes :]:
-                self.disk.close(self.disk.open(name, os.O_CREAT | os.O_WRONLY | os.O_NOFOLLOW, 0o600, dir_fd=self.fd))
+                touch(self.disk, name, self.fd)
                 self._inodes += 1
 
     def lend[R](self, change: Callable[[], R], is_new: bool = False) -> R:
