@@ -59,7 +59,7 @@ def find_outdated(afr: BlameMirror) -> Mapping[int, frozenset[int]]:
     return found
 
 
-def blame_each_other(afr: BlameMirror) -> bool:
+def may_both_be_outdated(afr: BlameMirror) -> bool:
     """Return whether both replicas of a pair are online and may both be outdated."""
     return len(afr.replicas.names) == len(afr.replicas.up) == 2 and _all_blame_peers(afr) and _uses_markers(afr)
 
@@ -149,7 +149,7 @@ class OutdatedMarkers:
         for child, newer in find_outdated(afr).items():
             if members[child].resync is None:
                 self._markers.writes.append(afr.tasks.start(self._mark_unless_only_damaged(child, newer)))
-        if blame_each_other(afr) and not any(member.resync for member in members):
+        if may_both_be_outdated(afr) and not any(member.resync for member in members):
             self._markers.writes.append(afr.tasks.start(self._mark_both_outdated()))
         if afr.self_heal_daemon and not afr.graph.options.one_shot and may_blame_unseen_copy(afr):
             afr.tasks.start_daemon(remember_blamed_copy(afr))
