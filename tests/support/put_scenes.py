@@ -15,7 +15,7 @@ from volgraph.graph import Call, Fd
 from volgraph.translators import Afr, Client, Memory, Server, Trash
 from volgraph.translators.common.data_loss import FILES_MAX
 from volgraph.translators.storage import permissions as acl
-from volgraph.vfs.put import Upload
+from volgraph.vfs.put import StagedFile, Upload
 
 PATH = "/d/file"
 ANOTHER_TOP = "volume new\n type features/locks\n subvolumes mirror\nend-volume\n"
@@ -243,18 +243,18 @@ async def concurrent_puts_survive_power_loss(callers=8):
 
 async def forgotten_and_lost_before_the_sync(cause):
     """The temporary file of a small put keeps its size but loses its data, after a reload or many other changes."""
-    sync_inline = Upload._sync_inline
+    sync_inline = StagedFile._sync_inline
 
-    async def after_the_loss(upload, inline):
+    async def after_the_loss(staged, inline):
         if cause == "reload":
             await made.one.reconfigure(made.spec + ANOTHER_TOP)
         else:
             made.one._caller.operations += FILES_MAX // 4
         for disk in made.disks.values():
-            await disk.writev(Call(), Fd(upload._staged.gfid), bytes(len(inline.data)), 0)
-        await sync_inline(upload, inline)
+            await disk.writev(Call(), Fd(staged.loc.gfid), bytes(len(inline.data)), 0)
+        await sync_inline(staged, inline)
 
     async with scene(reloadable=True) as made:
-        with mock.patch.object(Upload, "_sync_inline", after_the_loss), suppress(OSError):
+        with mock.patch.object(StagedFile, "_sync_inline", after_the_loss), suppress(OSError):
             await made.one.put(PATH, b"new")
         assert await made.two.read_bytes(PATH) == b"-", "a file that has lost its data was stored"

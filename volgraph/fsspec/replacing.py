@@ -4,7 +4,7 @@ import errno
 import sys
 from collections.abc import Awaitable, Callable
 from types import TracebackType
-from typing import Any, cast
+from typing import Any
 
 from volgraph.graph.logs import get_logger
 
@@ -28,7 +28,10 @@ async def open_to_replace(volume: Volume, path: str, mode: str) -> File:
     upload = Upload(volume, path, policy=OVERWRITE)
     try:
         async with upload.aborting():
-            return ReplacingFile.of(await upload.open(parsed), upload)
+            file = await upload.open(parsed, kind=ReplacingFile)
+            assert isinstance(file, ReplacingFile)
+            file.commit_on_close(upload)
+            return file
     except InPlaceOnly as reason:
         log.info("writing %r in place: %s", path, str(reason))
     return await volume.open(path, mode)
@@ -37,21 +40,17 @@ async def open_to_replace(volume: Volume, path: str, mode: str) -> File:
 class ReplacingFile(File):
     """The temporary file of an upload. `close` commits it, unless it is abandoned or a write has failed."""
 
-    _upload: Upload | None
-    """None once the file is being closed. The upload then closes it like any other."""
+    _upload: Upload | None = None
+    """None unless the application has the file. Before and after that, the upload closes it like any other."""
     is_abandoned = False
     write_errno: int | None = None
     """Set if a change has failed or was interrupted, so that the file may have a gap."""
 
-    @classmethod
-    def of(cls, file: File, upload: Upload) -> ReplacingFile:
+    def commit_on_close(self, upload: Upload) -> None:
         async def make_durable() -> None:
             upload.make_durable()
 
-        file.__class__ = cls  # the upload and the application must share one object
-        self = cast(ReplacingFile, file)
         self._upload, self._sync_entry = upload, make_durable  # who syncs the data wants it to survive a power loss
-        return self
 
     async def _wind_change(self, name: str, *args: Any) -> Any:
         try:

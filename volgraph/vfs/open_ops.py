@@ -87,7 +87,15 @@ class VolumeOpens(VolumeEntries):
         file._mode = mode
         return file
 
-    async def _create(self, path: StrPath, mode: Mode, permissions: int, loc: Loc, xdata: Xdata = frozendict()) -> File:
+    async def _create(
+        self,
+        path: StrPath,
+        mode: Mode,
+        permissions: int,
+        loc: Loc,
+        xdata: Xdata = frozendict(),
+        kind: type[File] = File,
+    ) -> File:
         caller, fd = self._caller, Fd(flags=mode.flags)
         making, flags = caller.making(xdata), fd.flags | os.O_CREAT | os.O_EXCL
         permissions &= 0o7777 & ~caller.umask
@@ -95,7 +103,7 @@ class VolumeOpens(VolumeEntries):
             fd, caller.changing(Translator.create), making, loc, flags, permissions, caller.umask, fd
         )
         fd.gfid = made.iatt.gfid
-        return self._file(path, fd, mode, made.iatt)
+        return self._file(path, fd, mode, made.iatt, kind)
 
     async def _open_found(self, path: StrPath, found: Iatt, mode: Mode) -> File:
         fd = Fd(found.gfid, mode.flags)
@@ -113,8 +121,8 @@ class VolumeOpens(VolumeEntries):
             file.drop()
             raise
 
-    def _file(self, path: StrPath, fd: Fd, mode: Mode, iatt: Iatt) -> File:
-        file = File(self._caller, fd, path, mode)
+    def _file(self, path: StrPath, fd: Fd, mode: Mode, iatt: Iatt, kind: type[File] = File) -> File:
+        file = kind(self._caller, fd, path, mode)
         file._volume, file._opened = self, iatt
         return file
 

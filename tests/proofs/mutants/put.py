@@ -17,30 +17,30 @@ from volgraph.vfs.put import Inline, Upload, sync_directories
 
 
 async def rename_unchecked(real, upload):
-    await upload._caller.top.rename(upload._caller.call, upload._staged, upload._target.loc)
+    await upload._caller.top.rename(upload._caller.call, upload._staged.loc, upload._staged.target.loc)
 
 
 async def rename_with_pre_images(real, upload):
-    call = upload._caller.call.with_xdata({PRE_IMAGE_KEY: upload._target.loc.gfid + upload._staged.gfid})
-    await upload._caller.top.rename(call, upload._staged, upload._target.loc)
+    call = upload._caller.call.with_xdata({PRE_IMAGE_KEY: upload._staged.target.loc.gfid + upload._staged.loc.gfid})
+    await upload._caller.top.rename(call, upload._staged.loc, upload._staged.target.loc)
 
 
 async def judge_by_target(real, upload):
     try:
         await upload._send_rename()
     except OSError:
-        if (await upload._find(upload._target.loc)).gfid != upload._staged.gfid:
+        if (await upload._staged.look_up(upload._staged.target.loc)).loc.gfid != upload._staged.loc.gfid:
             raise upload._conflict() from None
     await trust_sync(real, upload)
 
 
 async def trust_sync(real, upload):
-    await sync_directories(upload._caller, [upload._target.parent], upload._staged.gfid)
+    await sync_directories(upload._caller, [upload._staged.target.parent], upload._staged.loc.gfid)
     return True
 
 
 async def skip_unless_new(real, upload):
-    if upload._target.iatt is None:
+    if upload._staged.target.iatt is None:
         await real(upload)
 
 

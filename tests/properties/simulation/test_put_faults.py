@@ -27,7 +27,7 @@ from tests.support.put_scenes import (
 from volgraph import nothing_changed, testing
 from volgraph.graph import Features
 from volgraph.translators import Memory, Trash, Unify
-from volgraph.vfs.put import Upload
+from volgraph.vfs.put import StagedFile
 
 STACKS = {
     "recommended": (recommended,),
@@ -229,13 +229,13 @@ def test_failed_sync_of_a_directory_fails_every_put_that_shares_it():
 
 def test_small_put_survives_a_reload_before_its_sync():
     async def main():
-        async def after_a_reload(upload, inline):
+        async def after_a_reload(staged, inline):
             await made.one.reconfigure(made.spec + ANOTHER_TOP)
-            await sync_inline(upload, inline)
+            await sync_inline(staged, inline)
 
-        sync_inline = Upload._sync_inline
+        sync_inline = StagedFile._sync_inline
         async with scene(reloadable=True) as made:
-            with mock.patch.object(Upload, "_sync_inline", after_a_reload):
+            with mock.patch.object(StagedFile, "_sync_inline", after_a_reload):
                 version = await made.one.put(PATH, b"new")
             await made.power_loss()
             assert await read(made.two) == (b"new", version)
@@ -245,14 +245,14 @@ def test_small_put_survives_a_reload_before_its_sync():
 
 def test_small_put_reports_a_temporary_file_that_is_removed_before_its_sync():
     async def main():
-        async def after_the_removal(upload, inline):
+        async def after_the_removal(staged, inline):
             await made.temporary_removed()
             await anyio.sleep(5)
-            await sync_inline(upload, inline)
+            await sync_inline(staged, inline)
 
-        sync_inline = Upload._sync_inline
+        sync_inline = StagedFile._sync_inline
         async with scene() as made:
-            with mock.patch.object(Upload, "_sync_inline", after_the_removal), pytest.raises(OSError) as caught:
+            with mock.patch.object(StagedFile, "_sync_inline", after_the_removal), pytest.raises(OSError) as caught:
                 await made.one.put(PATH, b"new")
             assert (caught.value.errno, nothing_changed(caught.value)) == (errno.EIO, True)
             assert await made.two.read_bytes(PATH) == b"-"

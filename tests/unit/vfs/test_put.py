@@ -36,7 +36,7 @@ from volgraph.translators import (
     WriteBehind,
 )
 from volgraph.translators.storage import permissions as acl
-from volgraph.vfs.put import Upload
+from volgraph.vfs.put import StagedFile
 
 pytestmark = pytest.mark.anyio
 
@@ -476,7 +476,7 @@ async def test_small_file_keeps_a_mode_that_forbids_its_owner_to_read(mirror):
 
 @pytest.mark.parametrize("change", ["chmod", "chown", "ACL", "creation"])
 async def test_small_file_gets_the_permissions_that_its_target_has_at_the_commit(mirror, monkeypatch, change):
-    async def change_and_sync(upload, inline):
+    async def change_and_sync(staged, inline):
         if change == "creation":
             await (await mirror.open("/f", "xb", permissions=0o600)).close()
         elif change == "ACL":
@@ -484,12 +484,12 @@ async def test_small_file_gets_the_permissions_that_its_target_has_at_the_commit
         else:
             await (mirror.chmod("/f", 0o600) if change == "chmod" else mirror.chown("/f", 5, 6))
         expected.append(await access_of(mirror, "/f"))
-        await sync_inline(upload, inline)
+        await sync_inline(staged, inline)
 
     if change != "creation":
         await (await mirror.open("/f", "xb", permissions=0o640)).close()
-    expected, sync_inline = [], Upload._sync_inline
-    monkeypatch.setattr(Upload, "_sync_inline", change_and_sync)
+    expected, sync_inline = [], StagedFile._sync_inline
+    monkeypatch.setattr(StagedFile, "_sync_inline", change_and_sync)
     version = await mirror.put("/f", b"new")
     assert [await access_of(mirror, "/f")] == expected
     assert (await read(mirror, "/f"), await names(mirror)) == ((b"new", version), ["f"])

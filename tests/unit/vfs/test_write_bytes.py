@@ -185,6 +185,23 @@ def test_every_state_has_its_transitions():
     assert TRANSITIONS.keys() == set(State)
 
 
+async def test_upload_cannot_begin_after_an_abort(scratch):
+    upload = Upload(scratch, "/f")
+    upload.abort()
+    with pytest.raises(AssertionError):
+        await upload.begin()
+    assert await raw_listdir(scratch) == []
+
+
+async def test_upload_cannot_rename_before_its_sync(scratch):
+    upload = Upload(scratch, "/f")
+    await upload.stage(b"new")
+    with pytest.raises(AssertionError):
+        await upload._send_rename()
+    await upload.discard()
+    assert await raw_listdir(scratch) == []
+
+
 async def test_upload_cannot_commit_after_an_abort(scratch):
     upload = Upload(scratch, "/f")
     await upload.stage(b"new")
