@@ -46,7 +46,7 @@ from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.plugins.class_checks import is_plugin
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.xdata import BATCH_FSYNC_KEY, CONTENTS_KEY, SYNC_FAILED_KEY, SYNC_FOR_KEY
-from volgraph.translators.common.data_loss import ATTRIBUTE_CHANGES, FILES_MAX, loss_state_of
+from volgraph.translators.common.data_loss import ATTRIBUTE_CHANGES, FILES_MAX, bricks_without_sync, loss_state_of
 lazy from volgraph.translators.storage.strict.mode import BrickKind, kind_of
 lazy from volgraph.translators.storage.strict.parking import Request
 
@@ -224,6 +224,10 @@ class UnsyncedChanges:
 
     async def sync(self) -> None:
         """Make all changes durable, without waiting for a quorum. Raise OSError if some are not, or may be lost."""
+        is_tracked = any(node.remote for node in self._graph.nodes)
+        if not is_tracked and (names := bricks_without_sync(self._graph.top)):  # their stop will sync nothing
+            fact = f"changes may not be on disk: the disk of {', '.join(names)} has failed or was unplugged"
+            raise OSError(errno.EIO, fact, self._name)
         if not self._objects and not self._losses:
             return
         failure = await self._sync_all()

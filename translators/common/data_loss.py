@@ -4,7 +4,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from volgraph.graph import Call, Gfid, Translator, children_first
+from volgraph.graph import Call, Gfid, State, Translator, children_first
+from volgraph.graph.admin import Replicating, find_all
 from volgraph.graph.xdata import SYNC_DIR_ONLY_KEY, VERIFIER_BYTES
 
 FILES_MAX = 1 << 14
@@ -35,10 +36,26 @@ class LossReporter(ABC):
     def loss_state(self) -> LossState:
         """The node's own part, without that of its children."""
 
+    @property
+    def has_missed_sync(self) -> bool:
+        """Whether the node is a local brick that has lost its disk without a sync, and has not been healed since."""
+        return False
+
 
 def loss_state_of(volume: Translator) -> LossState:
     parts = [node.loss_state for node in children_first(volume) if isinstance(node, LossReporter)]
     return LossState(b"".join(part.verifiers for part in parts), sum(part.alerts for part in parts))
+
+
+def bricks_without_sync(volume: Translator) -> list[str]:
+    """Return the names of the local bricks that have missed a sync, unless a mirror is up with another replica."""
+    if isinstance(volume, LossReporter) and volume.has_missed_sync:
+        return [volume.name]
+    found = {child: bricks_without_sync(child) for child in volume.below}
+    has_intact_child = any(child.state is State.UP and not names for child, names in found.items())
+    if has_intact_child and volume.state is State.UP and find_all([volume], Replicating):
+        return []
+    return [name for names in found.values() for name in names]
 
 
 def changed_directories(fop: str, call: Call, args: Sequence[Any]) -> Sequence[Gfid]:

@@ -38,7 +38,7 @@ from .lockfile import FILE_NAME as OWNER_FILE
 from .lockfile import BrickOwner
 from .metadata import GFID_KEY, InodeMetadata, reset_if_emptied, trusted_allowed
 from .parking import REPLACED
-from .paths import READ_DIRECTORY, exists, itself, where
+from .paths import READ_DIRECTORY, exists, itself, list_directory, open_descriptor, where
 from .recovery import drop_handles_without_gfid
 from .space import FULL, Ballast
 from .spelling import Spellings, probe_spellings
@@ -72,11 +72,8 @@ class ChowningDisk(Disk):
 
     def _database(self, path: str) -> sqlite3.Connection:
         """Open a database and chown it. SQLite gives its auxiliary files the same owner."""
-        fd = self._disk.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
-        try:
+        with open_descriptor(self._disk, path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600) as fd:
             self._disk.fchown(fd, *self._owner)
-        finally:
-            self._disk.close(fd)
         return self._disk.database(path)
 
 
@@ -140,23 +137,23 @@ CONVERT = (
 )
 
 
-def open_brick(
-    disk: Disk,
-    markers: Markers,
-    directory: str,
-    metadata: str,
-    volume_id: str | None,
-    new_gfid: Callable[[], Gfid],
-    or_read: bool = False,
-    claimed: BrickOwner | None = None,
-    shares: bool = False,
-    dry_run: bool = False,
-) -> Brick:
+class OpenRequest(NamedTuple):
+    """The brick to open, and the seams that it uses besides the disk."""
+
+    directory: str
+    metadata: str
+    volume_id: str | None
+    markers: Markers
+    new_gfid: Callable[[], Gfid]
+    shares: bool
+    """See `BrickOwner`."""
+
+
+def open_brick(disk: Disk, request: OpenRequest, claimed: BrickOwner | None, *, or_read: bool, dry_run: bool) -> Brick:
     """Open a brick, initializing the directory on first use.
 
-    With `or_read`, a brick that cannot be written is opened read-only and unchanged. `claimed` is the brick's lock, if
-    it is already held. For `shares`, see `BrickOwner`. With `dry_run`, any brick is opened read-only, and is not locked
-    afterwards.
+    `claimed` is the brick's lock, if it is already held. With `or_read`, a brick that cannot be written is opened
+    read-only and unchanged. With `dry_run`, any brick is opened read-only, and is not locked afterwards.
 
     Besides `FileNotFoundError`, `NotADirectoryError` and EROFS, this raises:
 
@@ -169,32 +166,22 @@ def open_brick(
     - ENODEV if the brick would be new and its disk is not mounted, or is mounted at the wrong place.
     """
     try:
-        if dry_run:
-            return _open_dry(disk, markers, directory, metadata, volume_id, new_gfid, claimed)
-        return _open(disk, markers, directory, metadata, volume_id, new_gfid, claimed, shares)
+        return _open_dry(disk, request, claimed) if dry_run else _open(disk, request, claimed)
     except OSError as error:
         if not or_read or error.errno not in (errno.EROFS, errno.EACCES):
             raise
         refused = error
     try:
         refusing = ReadOnlyDisk(disk, str(refused.strerror)) if cause_of(refused) == LOWER_LAYER else ReadOnlyDisk(disk)
-        brick = _open_read_only(refusing, markers, directory, metadata, volume_id, new_gfid)
+        brick = _open_read_only(refusing, request, None)
     except PermissionError:
         raise refused from None
     brick.read_only = refused.with_traceback(None)
     return brick
 
 
-def _open(
-    disk: Disk,
-    markers: Markers,
-    directory: str,
-    metadata: str,
-    volume_id: str | None,
-    new_gfid: Callable[[], Gfid],
-    claimed: BrickOwner | None,
-    shares: bool,
-) -> Brick:
+def _open(disk: Disk, request: OpenRequest, claimed: BrickOwner | None) -> Brick:
+    directory, metadata, volume_id, markers, new_gfid, shares = request
     with ExitStack() as undo:
         if claimed is not None:
             undo.callback(claimed.abandon)
@@ -238,19 +225,12 @@ def _open(
         return brick
 
 
-def _open_dry(
-    disk: Disk,
-    markers: Markers,
-    directory: str,
-    metadata: str,
-    volume_id: str | None,
-    new_gfid: Callable[[], Gfid],
-    claimed: BrickOwner | None,
-) -> Brick:
+def _open_dry(disk: Disk, request: OpenRequest, claimed: BrickOwner | None) -> Brick:
     """Open a brick without writing to it. Raise the errors of `_open`, except those that only a write reveals.
 
     The lock is released on return. Other processes cannot attach to a dry run, and must not have to wait for it.
     """
+    directory, volume_id = request.directory, request.volume_id
     with ExitStack() as stack:
         if claimed is not None:
             stack.callback(claimed.abandon)
@@ -261,10 +241,10 @@ def _open_dry(
             fd = _inside(disk, directory, root_fd, stack)
         _check_writable(disk, root_fd, fd)
         if fd is None or not _is_initialized(disk, directory, root_fd, fd):
-            return _open_blank(BlankDisk(disk), directory, root_fd, new_gfid)
+            return _open_blank(BlankDisk(disk), directory, root_fd, request.new_gfid)
         with suppress(FileNotFoundError):  # the layout is incomplete
             _check_layer(disk, directory, fd, dry_run=True)
-        brick = _open_read_only(ReadOnlyDisk(disk), markers, directory, metadata, volume_id, new_gfid, claimed)
+        brick = _open_read_only(ReadOnlyDisk(disk), request, claimed)
         brick.owner.reads = brick.owner.swept = True
         brick.owner.abandon()
         return brick
@@ -304,16 +284,9 @@ def _open_blank(disk: BlankDisk, directory: str, root_fd: int, new_gfid: Callabl
     return _assemble_brick(disk, directory, disk.dup(root_fd), fd, owner, InodeMetadata(disk), index, Ballast(disk, fd))
 
 
-def _open_read_only(
-    disk: Disk,
-    markers: Markers,
-    directory: str,
-    metadata: str,
-    volume_id: str | None,
-    new_gfid: Callable[[], Gfid],
-    claimed: BrickOwner | None = None,
-) -> Brick:
+def _open_read_only(disk: Disk, request: OpenRequest, claimed: BrickOwner | None) -> Brick:
     """Open a brick read-only, without creating or repairing anything."""
+    directory, metadata, volume_id, markers, new_gfid, _ = request
     with ExitStack() as undo:
         root_fd = _root(disk, directory, volume_id, undo)
         try:
@@ -458,9 +431,7 @@ def check_file_system(disk: Disk, directory: str) -> None:
 
 
 def _probe_directory(disk: Disk, directory: str, place: str) -> None:
-    fd = disk.open(place, os.O_RDONLY | os.O_DIRECTORY)
-    with ExitStack() as stack:
-        stack.callback(disk.close, fd)
+    with open_descriptor(disk, place, os.O_RDONLY | os.O_DIRECTORY) as fd:
         before = disk.fstat(fd)
         try:
             _check_names(disk, directory, fd)
@@ -521,11 +492,7 @@ def _has_lower_handles(disk: Disk, fd: int, dry_run: bool) -> bool:
             disk.chmod(path, mode_bits.S_IMODE(st.st_mode), dir_fd=fd)  # copies it up: a lower directory is merged now
         if _merge_signs(disk, fd, path) == unmerged:
             return False
-        directory = disk.open(path, READ_DIRECTORY, dir_fd=fd)
-        try:
-            names = [os.fsencode(name) for name in disk.listdir(directory) if depth or len(name) == 2]
-        finally:
-            disk.close(directory)
+        names = [name for name in list_directory(disk, fd, path) if depth or len(name) == 2]
         return any(search(path + b"/" + name, depth + 1) for name in names)
 
     return search(b".", 0)
@@ -537,15 +504,12 @@ def _merge_signs(disk: Disk, fd: int, path: bytes) -> tuple[bool, bool]:
     overlayfs does both for a directory that it merges from several layers. Btrfs does the first and tmpfs the second
     for every directory, so compare the result with that of a directory that is only in the upper layer.
     """
-    directory = disk.open(path, READ_DIRECTORY, dir_fd=fd)
-    try:
+    with open_descriptor(disk, path, READ_DIRECTORY, dir_fd=fd) as directory:
         one_link = disk.fstat(directory).st_nlink == 1
         with ignoring(log, errno.EINVAL, errno.ESPIPE, errno.EISDIR, errno.EOPNOTSUPP, errno.ENOSYS):
             disk.lseek(directory, 0, os.SEEK_END)
             return one_link, False
         return one_link, True
-    finally:
-        disk.close(directory)
 
 
 def _chown_new_brick(disk: Disk, root_fd: int, fd: int) -> None:
@@ -686,21 +650,15 @@ def _raise_protocol(disk: Disk, fd: int, directory: str) -> None:
     if stored.protocol in (None, PROTOCOL):
         return
     log.info("brick %s now requires volgraph protocol %d", directory, PROTOCOL)
-    file = disk.open(MODE_FILE, os.O_WRONLY | os.O_NOFOLLOW, dir_fd=fd)
-    try:
+    with open_descriptor(disk, MODE_FILE, os.O_WRONLY | os.O_NOFOLLOW, dir_fd=fd) as file:
         disk.pwrite(file, f"{stored.metadata}{STRICT_WORD}\n".encode(), 0)
         disk.fsync(file)
-    finally:
-        disk.close(file)
 
 
 def _read_mode_file(disk: Disk, fd: int) -> StoredMode:
     """Raise EINVAL if the file is damaged, and EPROTONOSUPPORT if it has a higher protocol number."""
-    file = disk.open(MODE_FILE, os.O_RDONLY | os.O_NOFOLLOW, dir_fd=fd)
-    try:
+    with open_descriptor(disk, MODE_FILE, os.O_RDONLY | os.O_NOFOLLOW, dir_fd=fd) as file:
         text = disk.pread(file, 64, 0).decode(errors="replace").strip()
-    finally:
-        disk.close(file)
     match = MODE_TEXT.fullmatch(text)
     if match is None:
         raise refusal(errno.EINVAL, f".glusterfs/{MODE_FILE.decode()} contains '{text}' instead of xattr or sidecar")
@@ -713,12 +671,9 @@ def _read_mode_file(disk: Disk, fd: int) -> StoredMode:
 
 def _write_mode_file(disk: Disk, fd: int, mode: str) -> None:
     fresh = MODE_FILE + b".new"
-    file = disk.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW, 0o600, dir_fd=fd)
-    try:
+    with open_descriptor(disk, fresh, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW, 0o600, dir_fd=fd) as file:
         disk.pwrite(file, f"{mode}\n".encode(), 0)
         disk.fsync(file)
-    finally:
-        disk.close(file)
     disk.rename(fresh, MODE_FILE, src_dir_fd=fd, dst_dir_fd=fd)
     disk.fsync(fd)
 
@@ -797,13 +752,10 @@ def _repair(brick: Brick) -> None:
 
 
 def _empty(brick: Brick, directory: bytes, end: Callable[[Brick, bytes, os.stat_result], None]) -> None:
-    fd = brick.disk.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=brick.fd)
-    try:
+    with open_descriptor(brick.disk, directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=brick.fd) as fd:
         for name in map(os.fsencode, brick.disk.listdir(fd)):
             with suppress(FileNotFoundError):  # a search for a moved directory has replaced its staged handle
                 end(brick, directory + b"/" + name, brick.disk.stat(name, dir_fd=fd, follow_symlinks=False))
-    finally:
-        brick.disk.close(fd)
 
 
 def _recover_unlinked(brick: Brick, path: bytes, st: os.stat_result) -> None:

@@ -4,6 +4,7 @@ import errno
 import os
 import signal
 import threading
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -44,6 +45,7 @@ from volgraph.graph import (
 from volgraph.graph.runtime.seams import Pool
 from volgraph.translators import Posix
 from volgraph.translators.storage.posix.disk.health import GRACE_SECONDS
+from volgraph.translators.storage.posix.lifecycle import LAST_SYNC_SECONDS
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time(autojump=False)]
 
@@ -299,6 +301,43 @@ async def test_brick_stop_waits_for_running_thread_calls(tmp_path: Path) -> None
         threading.Timer(0.2, disk.resume).start()
     assert isinstance(synced, ReplyFuture)
     assert synced.settled
+
+
+async def stop_during_sync(directory: Path, io_mode: str, seconds: float, resumes: bool) -> int | None:
+    """Stop a brick whose last sync hangs while the clock advances. Return the errno of the stop, if it fails."""
+    disk = HangingDisk(directory)
+
+    async def advance() -> None:
+        await wait_until_hung(disk)
+        jump(seconds)
+        await anyio.wait_all_tasks_blocked()
+        if resumes:
+            disk.resume()
+
+    with ExitStack() as hanging:
+        async with anyio.create_task_group() as tasks:
+            try:
+                async with running(directory, "auto", seams_with(disk), **_WORKER | {"io_mode": io_mode}) as bench:
+                    await bench.file(b"f", b"data")
+                    hanging.enter_context(disk.hanging("syncfs"))
+                    tasks.start_soon(advance)
+            except OSError as error:
+                return error.errno
+    return None
+
+
+@pytest.mark.parametrize(("io_mode", "seconds"), [("inline", LAST_SYNC_SECONDS), ("worker", TIMEOUT)])
+async def test_stop_reports_a_last_sync_that_hangs(tmp_path: Path, io_mode: str, seconds: float) -> None:
+    assert await stop_during_sync(tmp_path, io_mode, seconds, resumes=False) == errno.ETIMEDOUT
+    for thread in threading.enumerate():  # they resume, and release the brick
+        if thread.name.startswith("volgraph-pool"):
+            await anyio.to_thread.run_sync(thread.join, SECONDS)
+
+
+async def test_inline_brick_waits_for_a_slow_last_sync(tmp_path: Path) -> None:
+    assert await stop_during_sync(tmp_path, "inline", 2 * TIMEOUT, resumes=True) is None
+    async with running(tmp_path) as bench:
+        assert not bench.brick.was_interrupted
 
 
 async def test_pool_threads_block_asynchronous_signals() -> None:

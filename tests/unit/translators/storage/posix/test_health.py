@@ -6,6 +6,7 @@ import shutil
 import subprocess
 import threading
 from collections.abc import Callable
+from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ import anyio.lowlevel
 import anyio.to_thread
 import pytest
 
+import volgraph
 from tests.proofs.power_loss.failing_disk import HangingDisk, InterceptingDisk
 from tests.support.rules import blame_mirror
 from tests.support.storage.bricks import PosixBench, condition, fails, in_both_modes, running
@@ -23,7 +25,7 @@ from volgraph.graph import ROOT_GFID, Call, Flock, Graph, Loc, LockCommand, Lock
 from volgraph.graph.runtime.mounts import DISKS
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import SPEC, Code
-from volgraph.translators import Posix
+from volgraph.translators import Afr, Posix
 from volgraph.translators.storage.posix.disk import health
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time(autojump=False)]
@@ -456,6 +458,66 @@ async def test_disk_unmounted_after_failure_returns_as_suspect(tmp_path: Path) -
         (tmp_path / "away").rename(mount_point)
         await wait_for_state(bench.brick, State.UP)
         assert bench.brick.suspect
+
+
+async def close_after_failures(directory: Path, names: str, failing: str, vanishes: bool = False) -> int | None:
+    """Write a file, let some disks fail, and close the volume. Return the errno of the close, if it fails."""
+    bricks = {name: Posix(name, directory=str(directory / name), **FREQUENT_CHECKS) for name in names}
+    for name in names:
+        (directory / name).mkdir()
+    async with AsyncExitStack() as stack:
+        top = Afr("mirror", [*bricks.values()]) if len(names) > 1 else bricks[names]
+        vol = await stack.enter_async_context(volgraph.open(top))
+        await vol.write_bytes("/f", b"data")
+        for name in failing:
+            if vanishes:
+                (directory / name).rename(directory / f"{name}.unmounted")
+                await until(lambda name=name: not bricks[name].holds_disk)
+            else:
+                (directory / name / ".glusterfs/broken").symlink_to("nowhere")
+                (directory / name / ".glusterfs/broken").rename(directory / name / ".glusterfs/health_check")
+                await wait_for_state(bricks[name], State.DOWN)
+        try:
+            await stack.aclose()
+        except OSError as error:
+            return error.errno
+    return None
+
+
+@pytest.mark.checks_close
+@pytest.mark.parametrize(
+    ("names", "failing", "code"), [("a", "a", errno.EIO), ("abc", "c", None), ("abc", "bc", errno.EIO)]
+)
+async def test_close_reports_failed_disks_unless_a_mirror_has_a_quorum(
+    tmp_path: Path, names: str, failing: str, code: int | None
+) -> None:
+    assert await close_after_failures(tmp_path, names, failing) == code
+
+
+@pytest.mark.checks_close
+async def test_close_succeeds_if_a_vanished_disk_was_synced(tmp_path: Path) -> None:
+    assert await close_after_failures(tmp_path, "a", "a", vanishes=True) is None
+
+
+@pytest.mark.checks_close
+@pytest.mark.parametrize("returns", [False, True])
+async def test_close_reports_an_unplugged_disk(tmp_path: Path, returns: bool) -> None:
+    mount_point, disk = tmp_path / "home", FailingCheckDisk()
+    mount_point.mkdir()
+    brick = Posix("a", directory=str(mount_point), **FREQUENT_CHECKS)
+    async with AsyncExitStack() as stack:
+        vol = await stack.enter_async_context(volgraph.open(brick, seams=seams_with(disk)))
+        await vol.write_bytes("/f", b"data")
+        disk.fail(errno.EIO)
+        await wait_for_state(brick, State.DOWN)
+        mount_point.rename(tmp_path / "away")
+        await until(lambda: not brick.holds_disk)
+        if returns:
+            disk.fail(0)
+            (tmp_path / "away").rename(mount_point)
+            await wait_for_state(brick, State.UP)
+        with pytest.raises(OSError, match="changes may not be on disk"):
+            await stack.aclose()
 
 
 class MountIdDisk(Disk):
