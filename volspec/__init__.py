@@ -8,6 +8,7 @@ Suggested reading order:
     redaction                   which parts of a spec an error may quote
     lookalikes                  confusable characters in pasted text
     decoding                    the encodings of specs, keys and credentials
+    durability                  syncs of local files
     fill, lexer, parser         volfiles: escapes and substitution, tokens, grammar
     yaml_form                   the YAML reader
     assembly, reading           checks across volumes; `parse` and `load`

@@ -7,6 +7,7 @@ lazy import tempfile
 
 import attrs
 
+from .durability import sync_directory, sync_file
 from .lookalikes import lookalike
 from .printer import to_vol, to_yaml
 from .problem import Problem
@@ -65,8 +66,8 @@ class Spec:
     def save(self, path: str | bytes | os.PathLike[str]) -> None:
         """Write this spec to a file: as YAML if its name ends in .yaml or .yml, else as a volfile.
 
-        An existing file is replaced atomically. The new one has mode 0600, because a spec may contain passwords.
-        Relative paths are written unchanged, so they then start in the new file's directory.
+        An existing file is replaced atomically and durably. The new one has mode 0600, because a spec may contain
+        passwords. Relative paths are written unchanged, so they then start in the new file's directory.
         """
         filename = os.path.expanduser(os.fsdecode(path))
         text = self.to_yaml() if filename.lower().endswith(YAML_SUFFIXES) else self.to_vol()
@@ -83,11 +84,16 @@ class Spec:
                 with open(fd, "wb") as file:
                     file.write(text.encode(errors="surrogateescape"))
                     file.flush()
-                    os.fsync(fd)
+                    sync_file(fd)
                 os.replace(temporary, target)
             finally:
                 with suppress(FileNotFoundError):
                     os.unlink(temporary)
+        try:
+            sync_directory(os.path.dirname(target))
+        except OSError as error:  # some shared folders cannot sync a directory, and a drop box cannot be opened
+            if error.errno not in (errno.EINVAL, errno.EACCES):
+                raise
 
     def warnings(self) -> list[str]:
         """Return warnings about unused parameters, and about values that probably contain a stray character."""

@@ -11,7 +11,7 @@ syscalls      the system calls of bricks
 markers       the records that the processes of a host share, in files or in memory
 tickets       the single-use votes that decide which replica of a pair may serve alone
 brick_record  the directories that have been bricks of a saved spec
-local_files   a client's files on its own host: the runtime and state directories, locked files, fsync
+local_files   a client's files on its own host: the runtime and state directories, locked files
 local_names   which names a copy may give to local files
 linux_errnos  the errnos of the wire
 processes     whether another process is stopped

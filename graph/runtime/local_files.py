@@ -1,4 +1,4 @@
-"""A client's files on its own host: privacy, the runtime and state directories, markers, and fsync.
+"""A client's files on its own host: privacy, the runtime and state directories, markers, and shared files.
 
 The user is always that of the operating system, whatever uid the client states to a volume.
 """
@@ -15,6 +15,8 @@ from pathlib import Path
 lazy import fcntl
 lazy import msvcrt
 lazy import tempfile
+
+from volgraph.volspec import durability
 
 from ..errors import fail
 from ..host import IS_LINUX, geteuid
@@ -124,7 +126,7 @@ def make_directories(directory: Path) -> None:
     missing = [each for each in (directory, *directory.parents) if not each.exists()]
     directory.mkdir(0o700, parents=True, exist_ok=True)
     for each in missing:
-        sync_directory(each.parent)
+        durability.sync_directory(each.parent)
 
 
 # --- markers ----------------------------------------------------------------------------------------------------------
@@ -197,34 +199,7 @@ else:
             os.close(fd)
 
 
-# --- durability -------------------------------------------------------------------------------------------------------
-
-
-def fsync(fd: int) -> None:
-    """fsync(2). XFS acknowledges that of a directory even after it has shut down and dropped the changes."""
-    os.fsync(fd)
-    os.fstat(fd)  # which then fails with EIO
-
-
-def sync_file(fd: int) -> None:
-    """Make a file that is open for writing survive a power loss. On macOS, fsync leaves it in the drive's cache."""
-    fsync(fd)
-    if sys.platform == "darwin":
-        try:
-            fcntl.fcntl(fd, getattr(fcntl, "F_FULLFSYNC", 51))
-        except OSError as error:  # network file systems have only fsync
-            if error.errno not in (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL):
-                raise
-
-
-def sync_directory(path: str | bytes | os.PathLike[str]) -> None:
-    """Make a directory's entries survive a power loss. Windows has no such call: `sync_file` covers the file's name."""
-    if sys.platform != "win32":
-        fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            sync_file(fd)
-        finally:
-            os.close(fd)
+# --- files that processes share ---------------------------------------------------------------------------------------
 
 
 def replace_file(path: Path, contents: bytes) -> None:
@@ -236,11 +211,11 @@ def replace_file(path: Path, contents: bytes) -> None:
             file.write(contents)
             file.flush()
             os.fchmod(file.fileno(), 0o644)
-            sync_file(file.fileno())
+            durability.sync_file(file.fileno())
         temporary.replace(path)
     finally:
         temporary.unlink(missing_ok=True)
-    sync_directory(path.parent)
+    durability.sync_directory(path.parent)
 
 
 LOCK_SECONDS = 5.0

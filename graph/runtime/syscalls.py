@@ -14,8 +14,9 @@ lazy import ctypes
 lazy import sqlite3
 lazy import uuid
 
+from volgraph.volspec.durability import fsync
+
 from ..host import IS_LINUX
-from .local_files import fsync
 
 if IS_LINUX:
     import fcntl

@@ -14,6 +14,8 @@ from typing import NamedTuple
 lazy import json
 lazy import socket
 
+from volgraph.volspec import durability
+
 from .. import host
 from ..logs import best_effort, get_logger, ignoring
 from . import local_files
@@ -114,8 +116,8 @@ class TicketFiles(Tickets):
         with (directory / ticket).open("x", encoding="utf-8") as file:
             json.dump({"version": VERSION, "file": _file_id(file.fileno()), **subject._asdict()}, file)
             file.flush()
-            local_files.sync_file(file.fileno())
-        local_files.sync_directory(directory)
+            durability.sync_file(file.fileno())
+        durability.sync_directory(directory)
 
     def _subjects(self) -> dict[Path, Subject]:
         found = list[tuple[int, Path, Subject]]()
@@ -141,8 +143,8 @@ class TicketFiles(Tickets):
                 (directory / ticket).rename(directory / f"{ticket}.{choice}")
         if vote := self.vote(ticket):  # the process that has renamed it may have died before its sync
             with (directory / f"{ticket}.{vote}").open("r+b") as file:
-                local_files.sync_file(file.fileno())
-            local_files.sync_directory(directory)
+                durability.sync_file(file.fileno())
+            durability.sync_directory(directory)
         return vote
 
 

@@ -14,11 +14,12 @@ from contextlib import ExitStack
 from pathlib import Path
 from shutil import rmtree
 
-from volgraph.graph.runtime.local_files import privacy_warning, sync_file
+from volgraph.graph.runtime.local_files import privacy_warning
 from volgraph.graph.status import Remedy, refusal
 from volgraph.graph.status.text import sh_quoted
 from volgraph.text import quoted
-from volgraph.volspec.errors import printable
+from volgraph.volspec.durability import sync_file
+from volgraph.volspec.problem import printable
 
 from .common import report
 from .deploy.credentials import CERTIFICATE_DAYS, add_tls, authority_files, client_files, server_files

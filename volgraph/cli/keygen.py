@@ -6,8 +6,9 @@ import os
 import sys
 from typing import Any
 
-from volgraph.graph.runtime.local_files import privacy_warning, sync_directory, sync_file
+from volgraph.graph.runtime.local_files import privacy_warning
 from volgraph.translators.common.encryption import new_key_file
+from volgraph.volspec.durability import sync_directory, sync_file
 
 from .common import add_command, run
 

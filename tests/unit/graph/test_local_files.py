@@ -1,8 +1,6 @@
-"""Markers, privacy and fsync of a client's own files, on each system."""
+"""Markers and privacy of a client's own files, on each system."""
 
-import errno
 import os
-from types import SimpleNamespace
 
 import pytest
 
@@ -43,19 +41,3 @@ def test_privacy_follows_the_mode_or_on_windows_the_profile(tmp_path, monkeypatc
     private = [path for path in (inside, outside) if local_files.is_private(path, path.stat())]
     warned_of = [path for path in (inside, outside) if local_files.privacy_warning(path)]
     assert (private, warned_of) == (([inside], [outside]) if host.IS_WINDOWS else ([outside], []))
-
-
-def test_sync_on_macos_reports_a_failed_flush_of_the_drive(tmp_path, monkeypatch):
-    errors = iter([errno.ENOTSUP, errno.EIO])
-
-    def fcntl(fd, command):
-        raise OSError(next(errors), command)
-
-    monkeypatch.setattr(local_files, "sys", SimpleNamespace(platform="darwin"))
-    module = SimpleNamespace(fcntl=fcntl, F_FULLFSYNC="full")
-    monkeypatch.setitem(vars(local_files), "fcntl", module)  # setattr would import the real one
-    with open(tmp_path / "key", "wb") as file:
-        local_files.sync_file(file.fileno())
-        with pytest.raises(OSError, match="full") as raised:
-            local_files.sync_file(file.fileno())
-    assert raised.value.errno == errno.EIO

@@ -17,6 +17,7 @@ from volgraph.graph.runtime import local_files, tickets
 from volgraph.graph.runtime.local_files import state_directory
 from volgraph.graph.runtime.tickets import OPEN, PROCESS_TICKETS, MemoryTickets, Subject, TicketFiles
 from volgraph.translators import Afr, Memory, Posix
+from volgraph.volspec import durability
 
 PAIR = Subject(("a0", "b0"))
 
@@ -117,7 +118,7 @@ def test_concurrent_processes_agree_on_one_choice(directory):
 def synced(monkeypatch):
     """The entries of each directory at the time of its last sync."""
     entries = {}
-    monkeypatch.setattr(local_files, "sync_directory", lambda path: entries.update({path: os.listdir(path)}))
+    monkeypatch.setattr(durability, "sync_directory", lambda path: entries.update({path: os.listdir(path)}))
     return entries
 
 

@@ -14,11 +14,12 @@ from pathlib import Path
 from attrs import define, field
 
 from volgraph.graph.host import IS_WINDOWS
-from volgraph.graph.runtime.local_files import privacy_warning, sync_directory, sync_file
+from volgraph.graph.runtime.local_files import privacy_warning
 from volgraph.graph.status import Remedy, refusal
 from volgraph.graph.status.text import sh_quoted
 from volgraph.graph.status.units import UNITS_FILE
 from volgraph.text import quoted
+from volgraph.volspec.durability import sync_directory, sync_file
 
 from ..common import report
 from ..init_specs import NO_FORMAT, SpecFile, operand, served_by

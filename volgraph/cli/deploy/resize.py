@@ -15,13 +15,13 @@ from pathlib import Path, PurePosixPath
 import attrs
 from attrs import define
 
-from volgraph.graph.runtime.local_files import sync_directory
 from volgraph.graph.status import Remedy, refusal
 from volgraph.graph.status.text import counted, sh_quoted
 from volgraph.opening import PORT, graph_of
 from volgraph.text import quoted
 from volgraph.translators.cluster.afr import Afr, with_modes
 from volgraph.volspec import Spec, load, parse
+from volgraph.volspec.durability import sync_directory
 
 from ..common import UsageError, report
 from ..init_specs import Member, Specs, parse_member, with_names, with_ports
