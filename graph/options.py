@@ -18,7 +18,7 @@ lazy import difflib
 import attrs
 from attrs import frozen
 
-from volgraph.volspec.problem import REDACTED as REDACTED
+from volgraph.volspec.problem import REDACTED
 from volgraph.volspec.redaction import without_credentials
 
 from . import host

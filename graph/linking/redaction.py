@@ -13,9 +13,10 @@ from enum import IntEnum
 from itertools import pairwise
 
 from volgraph.volspec import Option, Spec, Volume
+from volgraph.volspec.problem import REDACTED
 from volgraph.volspec.redaction import Public, without_credentials
 
-from ..options import REDACTED, OptionError, is_secret, options_of
+from ..options import OptionError, is_secret, options_of
 from ..translator import Translator
 from .registry import Types
 

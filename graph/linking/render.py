@@ -10,8 +10,10 @@ lazy import json
 import attrs
 from attrs import frozen
 
+from volgraph.volspec.problem import REDACTED
+
 from ..graph import written_below, written_children, written_nodes
-from ..options import REDACTED, options_of
+from ..options import options_of
 from ..translator import Translator
 
 

@@ -14,7 +14,7 @@ from time import localtime, strftime, time
 
 from attrs import field, frozen
 
-from volgraph.volspec.errors import printable
+from volgraph.volspec.problem import printable
 
 from .. import host
 from ..following import Lag

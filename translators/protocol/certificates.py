@@ -17,7 +17,7 @@ from typing import NamedTuple
 from volgraph.graph import SecretFile
 from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, one_line
-from volgraph.volspec.errors import printable
+from volgraph.volspec.problem import printable
 
 from .auth import EncryptedKey, encrypted_key_advice, load_key_pair, tls_context
 

@@ -15,7 +15,7 @@ from attrs import define, field, frozen
 from volgraph.graph.host import IS_LINUX, require_linux
 from volgraph.volspec import parse
 from volgraph.volspec.printer import quote
-from volgraph.volspec.reading import YAML_SUFFIXES
+from volgraph.volspec.spec import YAML_SUFFIXES
 
 from ..opening import PORT
 from .common import UsageError

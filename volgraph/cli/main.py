@@ -15,7 +15,7 @@ lazy import argparse
 lazy from volgraph.graph.plugins.reply_checks import InvalidReply
 lazy from volgraph.graph.status.text import UNNAMED, windows_unescaped
 lazy from volgraph.volspec import SpecError
-lazy from volgraph.volspec.errors import printable
+lazy from volgraph.volspec.problem import printable
 
 lazy from ..daemon.events import logging_to_stderr
 lazy from . import COMMAND_ALIASES, COMMANDS, startup

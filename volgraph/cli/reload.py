@@ -14,7 +14,7 @@ import anyio
 from volgraph.graph import host
 from volgraph.graph.logs import get_logger
 from volgraph.graph.status import Remedy, refusal
-from volgraph.volspec.errors import printable
+from volgraph.volspec.problem import printable
 from volgraph.volspec.reading import SCHEME, not_found
 
 from .common import EndedBySignal, add_command, complain, report, run

@@ -19,7 +19,7 @@ from volgraph.graph import host
 from volgraph.graph.status import Remedy, refusal
 from volgraph.graph.status.text import counted, moment
 from volgraph.graph.status.tree import Fields
-from volgraph.volspec.errors import printable
+from volgraph.volspec.problem import printable
 from volgraph.volspec.reading import SCHEME, not_found
 lazy from volgraph.graph.profile import slow_replicas
 

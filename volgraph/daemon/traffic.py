@@ -12,7 +12,7 @@ from volgraph.graph import Graph, State
 from volgraph.graph.admin import Attached, Listening, Remote, find_all, members_of
 from volgraph.graph.profile import FopStats, NodeProfile, Profile, Snapshot, slow_replicas
 from volgraph.graph.status.tree import Fields
-from volgraph.volspec.errors import printable
+from volgraph.volspec.problem import printable
 
 RECENT_SECONDS = 30
 SAMPLE_SECONDS = 5

@@ -22,7 +22,7 @@ from volgraph.graph.errors import ReplicasDiffer, errno_of, is_outcome_unknown
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.plugins.reply_checks import describe_fault
 from volgraph.graph.runtime.tasks import resume
-from volgraph.volspec.errors import printable
+from volgraph.volspec.problem import printable
 
 from ..vfs.front import WaitScope
 from . import abi

@@ -26,7 +26,7 @@ from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import Code
 from volgraph.graph.status.diagnosis import absences
 from volgraph.graph.status.disks import directories_on
-from volgraph.volspec.errors import printable
+from volgraph.volspec.problem import printable
 
 from ..vfs.bricks import bricks_of
 from .credentials import Caller

@@ -12,10 +12,10 @@ import volgraph
 from tests.support.rules import blame_mirror
 from tests.support.storage.bricks import AS_ROOT
 from tests.support.storage.unprivileged import IN_MEMORY
+from volgraph.graph.xattr_names import HOST_XATTRS
 from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Posix, Unify
 from volgraph.translators.cluster.afr.strict.holds import DIRTY_KEY
-from volgraph.translators.storage.base import HOST_XATTRS
 from volgraph.translators.storage.posix.direct_copy import PosixCopySession
 from volgraph.translators.storage.posix.disk import open as opening
 

@@ -27,8 +27,8 @@ from volgraph.graph import (
 )
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.logs import best_effort, get_logger, ignoring
+from volgraph.graph.xattr_names import HOST_XATTRS
 from volgraph.graph.xdata import PATH_KEY
-from volgraph.translators.storage.base import HOST_XATTRS
 
 from .layout import LAYOUT_KEY, NO_RANGE, REPAIRED, Layout, child_for, hash_of, is_complete, new_layout
 from .locks import holds_locks, layout_lock, locked, name_locks

@@ -16,7 +16,7 @@ from volgraph.graph.status import Remedy, refusal
 from volgraph.opening import PORT, graph_of
 from volgraph.text import quoted
 from volgraph.volspec import load
-from volgraph.volspec.reading import YAML_SUFFIXES
+from volgraph.volspec.spec import YAML_SUFFIXES
 
 from ..common import UsageError
 from ..init_specs import BLAME, REMOTE, STRICT, Member, Node, SpecFile, Specs, parse_member, served_by, with_ports

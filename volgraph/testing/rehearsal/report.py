@@ -6,7 +6,7 @@ from typing import Any
 
 import attrs
 
-from volgraph.volspec.errors import printable
+from volgraph.volspec.problem import printable
 
 from ..simulation.consistency import Story
 from ..simulation.stage import GIVE_UP_SECONDS

@@ -39,8 +39,8 @@ from volgraph.graph.helpers import attributes_to_copy, copy_attributes, entries_
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.sparse import PIECE_BYTES, ZERO_PAGE, copy_sparse, for_each_piece, next_data, write_sparse
 from volgraph.graph.status import Remedy, refusal
+from volgraph.graph.xattr_names import FILE_SYSTEM_XATTRS, HOST_XATTRS
 from volgraph.translators.common.cluster import UPPER_LAYER_XATTRS, range_checksums
-from volgraph.translators.storage.base import FILE_SYSTEM_XATTRS, HOST_XATTRS
 
 from ..attrs import LACKING
 from ..backlog import (

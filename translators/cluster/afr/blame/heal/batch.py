@@ -50,6 +50,7 @@ from volgraph.graph.helpers import CAPABILITY
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.status.meter import call_directly
+from volgraph.graph.xattr_names import HOST_XATTRS
 from volgraph.graph.xdata import BATCH_FSYNC_KEY, CONTENT_KEY, MISSED_KEY, XATTR_BARRIER_KEY
 from volgraph.translators.cluster.afr.mirror.changelog import (
     ARBITER_OFFSET,
@@ -81,7 +82,6 @@ from volgraph.translators.cluster.afr.mirror.quorum import Copy, conflict, lacki
 from volgraph.translators.cluster.afr.mirror.replica_set import ReplicaSet
 from volgraph.translators.common.cluster import NEVER_SYNCED
 from volgraph.translators.common.missed_changes import ALL_REPLICAS, page_of
-from volgraph.translators.storage.base import HOST_XATTRS
 from volgraph.translators.storage.direct_copy import CopySession, DirectCopying, StoredFile
 
 from ..journal import contents_pre_images, matches_journal

@@ -40,7 +40,7 @@ from volgraph.translators.cluster.afr.mirror.report import MOVED_ELSEWHERE, on_r
 from volgraph.translators.cluster.afr.mirror.scan import path_of_directory
 from volgraph.translators.common.cluster import DATABASE_LOGS, database_of, is_conflict_copy
 from volgraph.translators.common.missed_changes import LACKED, PreImage
-from volgraph.volspec.errors import printable
+from volgraph.volspec.problem import printable
 
 from ..inspection import look, may_be_newer, offering_gfid
 from ..journal import blame_contents, forget, keeps_journal, merged_journal

@@ -4,10 +4,10 @@ import stat
 from collections.abc import Collection, Mapping
 
 from volgraph.graph import Iatt, Xdata
+from volgraph.graph.xattr_names import FILE_SYSTEM_XATTRS, HOST_XATTRS
 from volgraph.graph.xdata import HostOwned
 from volgraph.translators.cluster.access import ACL_KEYS
 from volgraph.translators.common.cluster import UPPER_LAYER_XATTRS
-from volgraph.translators.storage.base import FILE_SYSTEM_XATTRS, HOST_XATTRS
 from volgraph.translators.storage.changelog import index_of
 
 from ..changelog import Keys
