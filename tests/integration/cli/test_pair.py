@@ -120,8 +120,13 @@ def test_status_names_the_ticket_holder_through_a_keeper(strict, tmp_path):
         assert_status_names_holder()
 
 
-def test_lost_ticket_degrades_the_pair_until_a_heal(strict):
-    shutil.rmtree("state")
+@pytest.mark.parametrize("is_spent", [False, True])
+def test_lost_or_spent_ticket_degrades_the_pair_until_a_heal(strict, is_spent):
+    if is_spent:  # by a client that has died before it stored the grant
+        (ticket,) = os.listdir("state/volgraph/tickets")
+        TicketFiles().spend(ticket, "ab" * 16)
+    else:
+        shutil.rmtree("state")
     output = succeeds("status", SPEC)
     assert output.startswith("degraded: mirror cannot fail over")
     assert "good replicas: 2 of 2" in output
