@@ -36,7 +36,7 @@ PRIVATE_OVERRIDES = {
         *("_glob", "_find", "_du"),
     },
     VolumeTransaction: set(),
-    VolumePath: {"_transform_init_args"},
+    VolumePath: {"_transform_init_args", "_copy_from"},
 }
 TREE = {"/d/a": b"a", "/d/e/b": b"bb"}
 
