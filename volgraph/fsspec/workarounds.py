@@ -15,6 +15,8 @@ from types import CodeType, FrameType, ModuleType
 from typing import Any
 
 from fsspec.core import get_fs_token_paths, open_files
+from fsspec.implementations import dirfs
+from fsspec.implementations.chained import ChainedFileSystem
 
 from volgraph.graph import host
 from volgraph.graph.runtime.futures import running_loop
@@ -155,6 +157,27 @@ def _arguments(function: Callable[..., Any]) -> Mapping[str, Any]:
         if frame.f_code is code:
             return frame.f_locals
     return {}
+
+
+# --- the root of a mapper or of `dir::` -------------------------------------------------------------------------------
+
+
+def guard_roots(kind: type) -> None:
+    """Make fsspec refuse a key such as `../x` on file systems of this class, as it does on its local one.
+
+    It assumes that `..` is an ordinary name on all others, and has no hook to say otherwise. Those keep their answer.
+    """
+    usual = getattr(dirfs, "_resolves_dotdot", None)
+    if usual is None:  # it is private, so a later fsspec may lack it
+        return
+
+    def resolves_dotdot(fs: Any) -> bool:
+        lowest = fs
+        while isinstance(lowest, ChainedFileSystem) and hasattr(lowest, "fs"):
+            lowest = lowest.fs
+        return isinstance(lowest, kind) or usual(fs)
+
+    dirfs._resolves_dotdot = resolves_dotdot
 
 
 # --- pyarrow: worker threads ------------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""The keys and the root of a mapper or a zarr store are names, never patterns."""
+"""The keys and the root of a mapper or a zarr store are names, never patterns. No key leaves its root."""
 
 import pickle
 from contextlib import closing
@@ -80,6 +80,23 @@ def test_root_matches_no_other_directory(fs, get_mapper, root):
     assert dict(mapper) == {"new": b"new"}
     mapper.clear()
     assert contents(fs) == FILES
+
+
+@each_mapper
+@pytest.mark.parametrize("key", ["../ab", "x/../../ab"])
+def test_key_cannot_leave_the_root(fs, get_mapper, key):
+    mapper = get_mapper(fs, "/d1/sub")
+    for call in (lambda: mapper[key], lambda: mapper.update({key: b"new"}), lambda: mapper.delitems([key])):
+        with pytest.raises(ValueError, match="escapes"):
+            call()
+    assert contents(fs) == FILES
+
+
+def test_path_cannot_leave_a_directory_file_system(fs):
+    below = fsspec.filesystem("dir", path="/d1/../d1", fs=fs)
+    with pytest.raises(ValueError, match="escapes"):
+        below.open("../new", "wb")
+    assert below.cat("sub/../ab") == b"ab"
 
 
 def test_patterns_still_expand_beside_a_mapper(fs):
