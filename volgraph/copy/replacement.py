@@ -3,6 +3,7 @@
 import errno
 import os
 import stat as mode_bits
+import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from random import SystemRandom
@@ -15,6 +16,7 @@ from volgraph.graph.xattr_names import CAPABILITY, HOST_XATTRS, LABEL_KEY
 from ..vfs.dir_syncs import UNSUPPORTED
 from ..vfs.in_place import InPlaceOnly
 from ..vfs.put import NOT_PERMITTED
+from ..vfs.resolver import SYMLINKS_MAX
 
 log = get_logger()
 
@@ -24,7 +26,7 @@ type RunBlocking = Callable[..., Awaitable[object]]
 SPECIAL_BITS = mode_bits.S_ISUID | mode_bits.S_ISGID | mode_bits.S_ISVTX
 OF_CONTENTS = {CAPABILITY, *HOST_XATTRS} - {LABEL_KEY}
 """The xattrs that a write in place would remove or recompute."""
-SYMLINKS_MAX = 40
+DESCRIPTORS = "/proc/self/fd"
 
 
 def staged_beside(path: str) -> str:
@@ -39,6 +41,8 @@ async def local_replacement(path: str, follow: bool, run_blocking: RunBlocking) 
 
     It has the old file's owner, mode, ACL and xattrs. Raise `InPlaceOnly`, before or after the block, if a rename would
     change more than the contents, or is refused.
+
+    If possible, the file has no name until just before the rename: nothing expires what a killed process leaves here.
     """
     if not host.IS_LINUX:
         raise InPlaceOnly("this system's ACLs cannot be copied")
@@ -49,7 +53,8 @@ async def local_replacement(path: str, follow: bool, run_blocking: RunBlocking) 
             old = os.open(target, os.O_RDWR | host.O_NOFOLLOW | host.O_NONBLOCK)  # a rename ignores the file's mode
             stack.callback(os.close, old)
             staged = staged_beside(target)
-            new = os.open(staged, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+            unnamed = _create_unnamed(os.path.dirname(target) or ".")
+            new = os.open(staged, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600) if unnamed is None else unnamed
             stack.callback(os.close, new)
         try:
             with _unless_refused(path):
@@ -57,11 +62,21 @@ async def local_replacement(path: str, follow: bool, run_blocking: RunBlocking) 
             yield new
             with _unless_refused(path):
                 await run_blocking(os.fsync, new)
+                if unnamed is not None:
+                    os.link(f"{DESCRIPTORS}/{unnamed}", staged, follow_symlinks=True)
                 os.rename(staged, target)
         except BaseException:  # an error or a cancellation
             with best_effort(log):
                 os.unlink(staged)
             raise
+
+
+def _create_unnamed(directory: str) -> int | None:
+    """Open a new file without a name. Return None if the file system has none, as NFS, or it could not be linked."""
+    if sys.platform == "linux" and os.path.isdir(DESCRIPTORS):
+        with ignoring(log, errno.EISDIR, *UNSUPPORTED):  # the former is from a kernel that ignores the flag
+            return os.open(directory, os.O_WRONLY | os.O_TMPFILE, 0o600)
+    return None
 
 
 @contextmanager

@@ -225,6 +225,36 @@ def test_failed_download_keeps_old_version(download, top, tmp_path, monkeypatch,
     assert ((tmp_path / "f").read_bytes(), os.listdir(tmp_path)) == (OLD, ["f"])
 
 
+def test_unfinished_download_has_no_name_that_a_kill_would_leave(download, top, tmp_path, monkeypatch):
+    try:
+        os.close(os.open(tmp_path, os.O_WRONLY | os.O_TMPFILE))
+    except OSError as error:
+        pytest.skip(f"the file system has no unnamed files: {error}")
+    names = set()
+    top.action = lambda *_: names.update(os.listdir(tmp_path))
+    monkeypatch.setattr(os, "fsync", top.action)
+    download(tmp_path / "f")
+
+    assert (names, (tmp_path / "f").read_bytes()) == ({"f"}, NEW)
+
+
+def test_download_is_atomic_without_unnamed_files(download, top, tmp_path, monkeypatch):
+    def open_named(path, flags, *args, real=os.open, **kwargs):
+        if flags & os.O_TMPFILE == os.O_TMPFILE:
+            raise fail(errno.EOPNOTSUPP)
+        return real(path, flags, *args, **kwargs)
+
+    monkeypatch.setattr(os, "open", open_named)
+    top.action = raiser(errno.EIO)
+    with pytest.raises(OSError):
+        download(tmp_path / "f")
+    assert ((tmp_path / "f").read_bytes(), os.listdir(tmp_path)) == (OLD, ["f"])
+
+    del top.action
+    download(tmp_path / "f")
+    assert ((tmp_path / "f").read_bytes(), os.listdir(tmp_path)) == (NEW, ["f"])
+
+
 def test_download_is_synced_before_old_version_changes(download, tmp_path, monkeypatch):
     synced = []
     monkeypatch.setattr(os, "fsync", lambda fd: synced.append((os.fstat(fd).st_size, (tmp_path / "f").read_bytes())))
