@@ -6,6 +6,7 @@ import os
 from contextlib import closing, nullcontext
 from random import Random
 
+import fsspec
 import pytest
 from upath import UPath
 
@@ -210,3 +211,12 @@ def test_recursive_copy_enters_only_the_symlink_that_it_names(fs, tmp_path, capl
 
     fs.cp("/q/link", "/named", recursive=True)
     assert fs.find("/named") == ["/named/sub/z", "/named/x"]
+
+
+def test_copy_writes_through_a_symlink_in_its_destination_as_it_would_locally(fs, tmp_path):
+    local = fsspec.filesystem("file", auto_mkdir=True)
+    for each, top in ((fs, ""), (local, tmp_path)):
+        each.pipe({f"{top}/from/x": b"new", f"{top}/outside": b"old", f"{top}/to/y": b"y"})
+        each.symlink(f"{top}/outside", f"{top}/to/x")
+        each.cp(f"{top}/from/", f"{top}/to", recursive=True)
+        assert (each.cat(f"{top}/outside"), each.islink(f"{top}/to/x")) == (b"new", True)

@@ -3,9 +3,11 @@
 import asyncio
 import errno
 import gzip
+import json
 import subprocess
 import sys
-from contextlib import closing
+import warnings
+from contextlib import closing, suppress
 
 import attrs
 import fsspec
@@ -134,6 +136,25 @@ def test_dropped_file_is_stored(fs, opener):
     with pytest.warns(ResourceWarning):
         OPENERS[opener](fs).write("new" if opener == "text" else b"new")
     assert state(fs) == (b"new", ["f"])
+
+
+def drop_after_a_failure(url):
+    with warnings.catch_warnings(action="ignore", category=ResourceWarning), suppress(TypeError):
+        json.dump([1, object()], fsspec.url_to_fs(url)[0].open(url, "w"))
+
+
+def fail_through_a_cache(url):
+    with suppress(KeyError), fsspec.open(f"simplecache::{url}", "wb") as file:
+        file.write(b"half")
+        raise KeyError
+
+
+@pytest.mark.parametrize(("writer", "left"), [(drop_after_a_failure, b"[1, "), (fail_through_a_cache, b"half")])
+def test_failure_that_does_not_reach_the_file_leaves_what_it_would_locally(fs, tmp_path, writer, left):
+    (local := tmp_path / "local").write_bytes(b"old")
+    writer(local.as_uri())
+    writer(fs.unstrip_protocol("/f"))
+    assert fs.cat("/f") == local.read_bytes() == left
 
 
 def test_file_that_is_open_when_its_volume_closes_is_stored(on_disks):
