@@ -13,8 +13,10 @@ from .translator import Translator
 from .types import Gfid
 
 PREFIX = b".volgraph-put-"
-STAGED_GLOB = f"{PREFIX.decode()}{'[0-9a-f]' * 24}-*"
-TARGET_OFFSET = len(PREFIX) + 25  # after the digits and a hyphen
+"""A name continues with a checksum of the rest, random digits, a hyphen, a part of its target's name, and `ENDING`."""
+CHECKSUM_DIGITS, RANDOM_DIGITS = 8, 16
+STAGED_GLOB = f"{PREFIX.decode()}{'[0-9a-f]' * (CHECKSUM_DIGITS + RANDOM_DIGITS)}-*"
+TARGET_OFFSET = len(PREFIX) + CHECKSUM_DIGITS + RANDOM_DIGITS + len("-")
 HEAD_BYTES, TAIL_BYTES = 32, 64
 """How much of a long target's name is kept, because pools and mirrors may place a file by its prefix or suffix."""
 NAME_TRIES = 256
@@ -62,7 +64,7 @@ def placement_name(name: bytes) -> bytes:
 
 def is_staged(name: bytes) -> bool:
     """Return whether `staged_name` has made this name. The checksum rules out similar ones, such as `NAME.saved`."""
-    return name.startswith(PREFIX) and name == _with_checksum(name[len(PREFIX) + 8 :])
+    return name.startswith(PREFIX) and name == _with_checksum(name[len(PREFIX) + CHECKSUM_DIGITS :])
 
 
 def is_staged_for(name: bytes, target: bytes) -> bool:

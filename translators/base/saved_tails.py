@@ -125,13 +125,14 @@ class SavedTails:
 
     async def store(self, gfid: Gfid, index: int, payload: bytes) -> None:
         """Create or replace a file's record, durably. The old one must no longer be needed."""
-        child, flags = self.node.child, os.O_RDWR | os.O_CREAT
-        entry, fd = Loc(parent=await self._directory(), name=gfid.text.encode()), Fd(flags=os.O_RDWR)
-        stored, is_new = _PREAMBLE.pack(_MAGIC, index) + payload, gfid not in self.owned
+        child, fd = self.node.child, Fd(flags=os.O_RDWR)
+        entry = Loc(parent=await self._directory(), name=gfid.text.encode())
+        is_entry_synced = gfid in self.owned
         try:
             old = (await child.lookup(_call(), entry)).iatt
         except FileNotFoundError:
-            old, is_new = (await child.create(self._making(), entry, flags | os.O_EXCL, 0o600, 0, fd)).iatt, True
+            is_entry_synced = False
+            old = (await child.create(self._making(), entry, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600, 0, fd)).iatt
             fd.gfid = old.gfid
         else:
             fd.gfid = old.gfid
@@ -139,11 +140,11 @@ class SavedTails:
         try:
             if old.size:
                 await child.ftruncate(_call(), fd, 0)
-            await write_in_full(child, _call(), fd, stored, 0)
+            await write_in_full(child, _call(), fd, _PREAMBLE.pack(_MAGIC, index) + payload, 0)
             await child.fsync(_call(), fd, 0)
         finally:
             child.release(fd)
-        if is_new:
+        if not is_entry_synced:
             await self._sync_entries(entry.parent, fd.gfid)
 
     async def remove(self, gfid: Gfid, *, durably: bool) -> None:
