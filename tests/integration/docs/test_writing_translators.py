@@ -1,6 +1,7 @@
 """The examples of the guides and the reference on writing translators run, and print what the pages show."""
 
 import errno
+import re
 import sys
 from functools import partial
 from types import ModuleType
@@ -58,7 +59,7 @@ def test_meter_reports_periodically_and_when_it_stops(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "meter", ModuleType("meter"))
     exec((ROOT / "examples/plugin/meter.py").read_text(), vars(sys.modules["meter"]))
     names = {}
-    exec(program("# test_meter.py"), names)
+    exec((ROOT / "examples/plugin/test_meter.py").read_text(), names)
 
     names["test_reports_every_minute"](tmp_path)
 
@@ -207,3 +208,50 @@ def test_audit_log_names_the_paths_of_every_change(caplog):
             caplog.clear()
         vol.read_bytes("/e/b")
         assert not caplog.records
+
+
+async def use_open_file(vol):
+    async with vol.open("/d/f", "r+") as file:
+        await file.write(b"new")
+        await file.truncate(2)
+        await file.fsync()
+        assert (await file.stat()).st_size == len(await file.pread(9, 0)) == 2
+
+
+CALLS = {
+    "`put`": lambda vol: vol.put("/d/f", b"new"),
+    "`write_bytes` of a new file": lambda vol: vol.write_bytes("/d/new", b"new"),
+    "`read_bytes`": lambda vol: vol.read_bytes("/d/f"),
+    "`listdir`": lambda vol: vol.listdir("/d"),
+    "`stat`": lambda vol: vol.stat("/d/f"),
+    "`mkdir`": lambda vol: vol.mkdir("/d/new"),
+    "`rmdir`": lambda vol: vol.rmdir("/d/empty"),
+    "`unlink`": lambda vol: vol.unlink("/d/f"),
+    "`rename`": lambda vol: vol.rename("/d/f", "/g"),
+    "`truncate`": lambda vol: vol.truncate("/d/f", 1),
+    "the methods of an open file": use_open_file,
+}
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("call", CALLS)
+async def test_call_sends_the_listed_fops_and_tolerates_the_listed_refusals(call):
+    (row,) = (line for line in RULES.read_text().splitlines() if line.startswith(f"| {call} |"))
+    needed, optional = (set(re.findall(r"\w+", cell)) for cell in row.split("|")[2:4])
+    sent, refused = set(), set()
+
+    class Refusing(volgraph.Translator):
+        def relay(self, fop, *args, **kwargs):
+            sent.add(fop.__name__)
+            if fop.__name__ in refused:
+                raise volgraph.fail(errno.EOPNOTSUPP)
+            return super().relay(fop, *args, **kwargs)
+
+    async with volgraph.open(Refusing("refusing", [Memory("brick")])) as vol:
+        await vol.makedirs("/d/empty")
+        await vol.write_bytes("/d/f", b"old")
+        sent.clear()
+        refused |= optional
+        await CALLS[call](vol)
+
+        assert sent == {"lookup", *needed, *optional}
