@@ -3,20 +3,10 @@
 import errno
 from collections.abc import Awaitable, Callable
 
+from tests.support.simulation.operations import by_path
 from volgraph.graph import Fd, NewAttributes, Translator, XattropKind
 from volgraph.testing.sweeps.invariants import Value
-from volgraph.testing.sweeps.operations import (
-    CALL,
-    FILE,
-    OLD,
-    PATH,
-    Look,
-    Operation,
-    Perform,
-    a_file,
-    by_path,
-    contents,
-)
+from volgraph.testing.sweeps.operations import CALL, FILE, OLD, PATH, Look, Operation, Perform, a_file, contents
 
 XATTR = "user.note"
 UPPER_KEY = "trusted.upper"

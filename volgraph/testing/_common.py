@@ -5,7 +5,7 @@ import logging
 import os
 import sys
 import sysconfig
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from importlib import import_module
 from traceback import extract_tb, format_exception, walk_tb
@@ -82,6 +82,13 @@ def innermost_error(error: Exception) -> Exception:
     return error
 
 
+def first_error(error: BaseException) -> BaseException:
+    """Return the first exception of a group, or the exception itself."""
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+    return error
+
+
 # --- reporting a failure ----------------------------------------------------------------------------------------------
 
 
@@ -138,6 +145,20 @@ def replay_call(check: str, replay: str, seed: int = 0) -> str:
     return f"{check}(..., {f'seed={seed}, ' if seed else ''}replay={replay!r})"
 
 
+def split_replay(replay: str, stages: Sequence[str]) -> tuple[str, str]:
+    """Return the stage with which a replay starts, and its case. Without a case, the whole stage runs."""
+    __tracebackhide__ = True
+    stage, _, case = (part.strip() for part in replay.partition(":"))
+    if replay and stage not in stages:
+        raise ValueError(f"replay: {replay!r:.80} does not start with a stage: {', '.join(stages)}")
+    return stage, case
+
+
+def with_left_out(summary: str, left_out: Mapping[str, str]) -> str:
+    """Return the text of a check's result."""
+    return "\n".join(filter(None, [summary, *(f"skipped {name}: {reason}" for name, reason in left_out.items())]))
+
+
 @contextmanager
 def quiet() -> Iterator[None]:
     """Suppress the translators' log of lost connections, which Python prints if no handler is configured."""
@@ -147,6 +168,18 @@ def quiet() -> Iterator[None]:
         yield
     finally:
         logging.getLogger("volgraph").removeHandler(nothing)
+
+
+@contextmanager
+def log_level(default: int) -> Iterator[None]:
+    """Keep the warnings about injected faults out of pytest's report too, unless the user has set the log's level."""
+    logger = logging.getLogger("volgraph")
+    level = logger.level
+    logger.setLevel(level or default)
+    try:
+        yield
+    finally:
+        logger.setLevel(level)
 
 
 def shrink[Piece](pieces: list[Piece], still_fails: Callable[[list[Piece]], bool]) -> None:

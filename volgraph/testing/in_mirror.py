@@ -38,6 +38,7 @@ from ._common import (
     replay_call,
     shrink,
     validate_stack,
+    with_left_out,
 )
 from .in_place import write_in_place
 from .payloads import excerpts, mixed_payload
@@ -53,7 +54,7 @@ from .positions import (
     Link,
     Subject,
 )
-from .replicators import Replicators, with_left_out
+from .replicators import Replicators
 from .runtime.loop import run
 from .runtime.network import SimNetwork, simulated, without_groups
 from .simulation.cluster import server_of

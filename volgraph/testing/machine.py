@@ -14,7 +14,7 @@ import posixpath
 import random
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from functools import partial, wraps
 from inspect import iscoroutinefunction, unwrap
 from itertools import permutations
@@ -27,7 +27,7 @@ from hypothesis import strategies as st
 from hypothesis.errors import Unsatisfiable
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
 
-from volgraph.graph import FOPS, Call, Fd, FopKind, ReplyFuture, Translator, host
+from volgraph.graph import FOPS, Call, Fd, ReplyFuture, Translator, host
 from volgraph.graph.graph import intercept
 from volgraph.graph.plugins.class_checks import signature_of
 from volgraph.opening import graph_of
@@ -35,19 +35,18 @@ from volgraph.translators.storage.memory import Memory, MemoryStore
 from volgraph.volume import Volume
 
 from . import _options
-from ._common import CheckFailed, describe_error, failure_types, made_by
+from ._common import CheckFailed, describe_error, failure_types, log_level, made_by, with_left_out
 from .payloads import excerpts, payload
-from .replicators import Replicators, with_left_out
+from .replicators import Replicators
 from .runtime.loop import SimLoop
 from .runtime.network import simulated
 from .runtime.transcript import no_threads
-from .sweeps.injection import OK, REPLY_LOST, Fate, FaultInjector, Moment, failing
+from .sweeps.injection import CHANGING_KINDS, OK, REPLY_LOST, Fate, FaultInjector, Moment, failing
 
 STEP_SECONDS = 0.1
 """The virtual time that passes after each step."""
 CONNECT_SECONDS = 10.0
 HANG_SECONDS = 3600.0
-CHANGES = (FopKind.DATA, FopKind.METADATA, FopKind.ENTRY)
 PATHS = ("/x", "/y", "/d/z")
 DIRECTORIES = ("/", "/d")
 LARGE_BYTES = 300_000
@@ -103,7 +102,7 @@ class Brick:
     def _fate(self, moment: Moment) -> Fate:
         if self._write_error and moment.fop == "writev":
             return failing(self._write_error)
-        if self._changes_before_loss is None or FOPS[moment.fop] not in CHANGES:
+        if self._changes_before_loss is None or FOPS[moment.fop] not in CHANGING_KINDS:
             return OK
         self._changes_before_loss = self._changes_before_loss - 1 if self._changes_before_loss else None
         return REPLY_LOST if self._changes_before_loss is None else OK
@@ -223,7 +222,7 @@ class StackMachine(RuleBasedStateMachine):
                 return await work
             raise Violation(f"bounded-time: a call has not returned after {HANG_SECONDS:g} virtual seconds")
 
-        with no_threads("asyncio"), _only_errors_logged():
+        with no_threads("asyncio"), log_level(logging.ERROR):
             try:
                 result: R = self._loop.run_until_complete(bounded())
                 return result
@@ -583,18 +582,6 @@ def _recorded(initializer: Any) -> Any:
     changed = copy.copy(initializer)
     changed.function = record
     return changed
-
-
-@contextmanager
-def _only_errors_logged() -> Iterator[None]:
-    """Drop the warnings about injected faults. Those of a whole search would bury the report."""
-    logger = logging.getLogger("volgraph")
-    level = logger.level
-    logger.setLevel(level or logging.ERROR)
-    try:
-        yield
-    finally:
-        logger.setLevel(level)
 
 
 # --- searching and replaying ------------------------------------------------------------------------------------------

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from volgraph.graph import Translator
 
 from . import _options
-from ._common import CheckFailed, replay_call
+from ._common import CheckFailed, replay_call, split_replay
 from .machine import StackMachine, check_stack
 from .replicators import AFR_INVARIANTS
 from .simulation.consistency import ConsistencyStats, Subject
@@ -61,7 +61,7 @@ def check_replicator(
     stages = STAGES if store is None else STAGES[:1]
     is_replay = bool(search.replay)
     if is_replay:
-        replayed, case = _parse_replay(search.replay, stages)
+        replayed, case = split_replay(search.replay, stages)
         stages, search = (replayed,), search._replace(replay=case)
     elif store is not None:
         left_out = dict.fromkeys(STAGES[1:], NEEDS_TRANSLATOR)
@@ -84,15 +84,6 @@ def check_replicator(
             for sentence in result._never_succeeded():
                 warnings.warn(sentence, stacklevel=2)
     return TranslatorStats(passed, left_out)
-
-
-def _parse_replay(replay: str, stages: Sequence[str]) -> tuple[str, str]:
-    """Return the stage and its case. Without a case, the whole stage runs."""
-    __tracebackhide__ = True
-    stage, _, case = (part.strip() for part in replay.partition(":"))
-    if stage not in stages:
-        raise ValueError(f"replay: {replay!r:.80} does not start with a stage: {', '.join(stages)}")
-    return stage, case
 
 
 def _run(stage: str, subject: Subject, search: _options.Search) -> object:

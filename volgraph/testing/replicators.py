@@ -4,7 +4,7 @@ Only afr is known to store equal files and a changelog on its bricks. Any other 
 what its callers observe, and healed only if it is `Healable`. A check lists what it omits in its result's `left_out`.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 
 import attrs
 
@@ -91,8 +91,3 @@ class Replicators:
         if not self.without_healer:
             return report
         return attrs.evolve(report, failed=[item for item in report.failed if item.code is not HealCode.UNSUPPORTED])
-
-
-def with_left_out(summary: str, left_out: Mapping[str, str]) -> str:
-    """Return the text of a check's result."""
-    return "\n".join(filter(None, [summary, *(f"skipped {name}: {reason}" for name, reason in left_out.items())]))

@@ -11,13 +11,13 @@ import pytest
 
 import volgraph
 from tests.support.rules import blame_plan
+from tests.support.sharing.one_machine import OneMachine
 from volgraph import Volume
 from volgraph.graph import FOPS, ROOT_GFID, Call, Fd, FopKind, Loc, ReplyFuture, is_outcome_unknown
 from volgraph.graph.xdata import FRESH_GFID_KEY
 from volgraph.sharing.client import OwnerClient
 from volgraph.sharing.repeats import RULES, Repeat, rule_for
 from volgraph.testing import afr, brick, run
-from volgraph.testing.simulation.cluster import OneMachine
 from volgraph.translators.protocol.server.dispatch import Dispatcher
 
 pytestmark = pytest.mark.linux

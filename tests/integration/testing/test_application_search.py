@@ -133,6 +133,29 @@ def test_pass_reports_what_exceeded_the_budget(monkeypatch, capsys):
     assert f"{stats.left_out['kills']} kills" in capsys.readouterr().out
 
 
+def test_passing_replay_has_a_timeline_and_counts_the_calls_in_the_block():
+    def work(vol):
+        list(vol.scandir("/"))
+        with vol.open("/x", "wb") as file:
+            file.write(b"x")
+
+    async def scenario(cluster):
+        one, _ = cluster.volumes
+        await one.mkdir("/before")
+        async with cluster.faults():
+            with suppress(FileNotFoundError):
+                await one.stat("/absent")
+            await cluster.worker(work, one)
+
+    def replay(number):
+        return check_application(scenario, replay=f"seed 1; one@call:{number} hold 1s", **ONE_SERVER)
+
+    results = [replay(number) for number in range(1, 6)]
+    held = [re.search(r"is held before (?:/x: )?(\w+)", each.timeline)[1] for each in results]
+    assert held == ["stat", "open", "write", "close", "exit"]
+    assert str(results[0]) == "1 runs passed, with 1 faults; 1 of 7 calls raised an error"
+
+
 def test_code_that_only_runs_after_a_kill_is_killed_too():
     def work(vol):
         if vol.exists("/started"):

@@ -1,11 +1,12 @@
 """The ext4 crash model on a recorded brick."""
 
+from tests.support.kit.inline import opened_inline
+from tests.support.storage.recording_disk import recording
 from volgraph.testing import simulated
 from volgraph.testing.conformance.harness import FopBench
 from volgraph.testing.crash.images import contents_of_image
 from volgraph.testing.crash.model import Ext4Log
-from volgraph.testing.crash.recorder import recording
-from volgraph.testing.sweeps.harness import opened_inline, run_inline
+from volgraph.testing.sweeps.harness import run_inline
 from volgraph.translators import Posix
 
 

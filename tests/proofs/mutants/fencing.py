@@ -9,10 +9,11 @@ import anyio
 
 from tests.proofs.mutants.clients import mirror_clients
 from tests.proofs.mutants.detectors import Mutant, by_scenario, by_sweep, fails, require, with_fencing
+from tests.support.kit.inline import LATE_TOO
 from tests.support.simulation import silence
+from tests.support.simulation.operations import WRITE_AND_LEAVE
 from volgraph.graph import Answers, Call, Flock, LockCommand, LockType
-from volgraph.testing.sweeps.operations import WRITE_AND_LEAVE, WRITEV
-from volgraph.testing.sweeps.sweep import LATE_TOO
+from volgraph.testing.sweeps.operations import WRITEV
 from volgraph.translators.cluster.afr.blame.txn.transaction import Transaction
 from volgraph.translators.cluster.afr.mirror.fencing import Fencing
 from volgraph.translators.cluster.afr.mirror.lock_types import Lock

@@ -21,9 +21,10 @@ from tests.proofs.mutants.detectors import (
     require,
 )
 from tests.proofs.operations_attributes import SETATTR
+from tests.support.simulation.operations import MKDIR
 from volgraph.graph import ROOT_GFID
 from volgraph.testing.sweeps.injection import OK, REPLY_LOST, REQUEST_LOST, Phase, failing
-from volgraph.testing.sweeps.operations import APPEND, CREATE, MKDIR, WRITEV
+from volgraph.testing.sweeps.operations import APPEND, CREATE, WRITEV
 from volgraph.translators.cluster.afr.blame import rules as verdict
 from volgraph.translators.cluster.afr.blame.txn import change as change_module
 from volgraph.translators.cluster.afr.blame.txn.change import Change

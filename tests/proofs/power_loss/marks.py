@@ -15,6 +15,8 @@ from unittest import mock
 from tests.proofs.power_loss.session import BOOT, seams_on
 from tests.proofs.power_loss.states import NEXT_BOOT, scratch_directory
 from tests.support.cluster.marks import release
+from tests.support.storage.crash_states import crash_states, rebuild
+from tests.support.storage.recording_disk import RecordingDisk, recording
 from volgraph import Volume
 from volgraph.graph import ROOT_GFID, Call, Graph, Loc
 from volgraph.graph.helpers import entries_of
@@ -22,9 +24,7 @@ from volgraph.graph.runtime import seams
 from volgraph.graph.xdata import CONTENT_KEY, STRICT_KEY
 from volgraph.testing import run
 from volgraph.testing._common import quiet
-from volgraph.testing.crash.images import rebuild
 from volgraph.testing.crash.model import Log
-from volgraph.testing.crash.recorder import RecordingDisk, recording
 from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Afr, Memory, Posix
 from volgraph.translators.storage.posix.disk.recovery import sweep
@@ -102,7 +102,7 @@ def lose_power(seed, moments=12):
         log, numbers = await record(rng, mode)
         for calls in rng.sample(numbers, moments):
             before = await read_copies(log.image(range(log.made(calls))), BOOT, mode)
-            states = [*log.states(calls, rng, 3, 0)]
+            states = [*crash_states(log, calls, rng, 3, 0)]
             for kept, torn in [states[1], *rng.sample(states, 2)]:
                 counts["power losses"] += 1
                 after = await read_copies(log.image(kept, torn), NEXT_BOOT, mode, before)

@@ -10,14 +10,14 @@ from typing import Any
 import attrs
 
 from tests.proofs.power_loss.view import View, result_of, view
+from tests.support.kit.inline import opened_inline
+from tests.support.storage.crash_states import log_until, rebuild
+from tests.support.storage.recording_disk import RecordingDisk, recording
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Loc, Seams, XattropKind
 from volgraph.graph.features import InlineFile
 from volgraph.graph.runtime.syscalls import Disk
-from volgraph.testing.crash.images import rebuild
 from volgraph.testing.crash.model import Image, Log
-from volgraph.testing.crash.recorder import RecordingDisk, recording
 from volgraph.testing.runtime.network import simulated
-from volgraph.testing.sweeps.harness import opened_inline
 from volgraph.translators.storage.posix import Posix
 
 BOOT = "first boot"
@@ -236,7 +236,7 @@ def record(name: str, mode: str, base: Image, scratch: str, before: Workload, th
             last = log.calls
         if then is stop:
             session.steps.append(Step(log.calls, session.steps[-1].view, ("all", ROOT_GFID)))
-        return Recorded(name, mode, log if then is stop else log.until(last), session.steps, first)
+        return Recorded(name, mode, log if then is stop else log_until(log, last), session.steps, first)
 
 
 def stop(session: Session) -> None:

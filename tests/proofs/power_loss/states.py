@@ -23,11 +23,11 @@ import attrs
 from tests.proofs.power_loss.oracle import Expected
 from tests.proofs.power_loss.session import BOOT, Recorded, opened
 from tests.proofs.power_loss.view import View, heal_index, view
+from tests.support.storage.crash_states import crash_states, image_key, log_until, rebuild
+from tests.support.storage.recording_disk import RecordingDisk
 from volgraph.graph import ROOT_GFID, Gfid
 from volgraph.graph.runtime.syscalls import Disk
-from volgraph.testing.crash.images import rebuild
 from volgraph.testing.crash.model import Image, Log
-from volgraph.testing.crash.recorder import RecordingDisk
 from volgraph.translators.storage.posix import Posix
 from volgraph.translators.storage.posix.disk.recovery import sweep
 
@@ -104,7 +104,7 @@ def crashes(recorded: Recorded, rng: random.Random, limit: int, exhaustive_max: 
         yield Crash(calls, frozenset(range(log.made(calls))), killed=True)
     found: dict[Crash, None] = {}
     for calls in range(last, recorded.first - 1, -1):
-        for kept, torn in log.states(calls, rng, limit // 4, exhaustive_max):
+        for kept, torn in crash_states(log, calls, rng, limit // 4, exhaustive_max):
             found[Crash(calls, frozenset(kept), torn)] = None
     candidates = list(found)
     yield from candidates if len(candidates) <= limit else rng.sample(candidates, limit)
@@ -167,9 +167,9 @@ class _Trial:
 
         Effects lost in a first power loss stay lost. Unsynced effects of a killed process can still be lost.
         """
-        log = self._record_recovery(image, boot, self.recorded.log.until(first.calls) if first.killed else None)
+        log = self._record_recovery(image, boot, log_until(self.recorded.log, first.calls) if first.killed else None)
         calls = self.rng.randrange(first.calls if first.killed else 0, log.calls + 1)
-        kept, torn = self.rng.choice(list(log.states(calls, self.rng, 8, 1)))
+        kept, torn = self.rng.choice(list(crash_states(log, calls, self.rng, 8, 1)))
         killed = self.rng.random() < 0.5
         if killed:
             kept, torn = set(range(log.made(calls))), None
@@ -186,7 +186,7 @@ class _Trial:
             with opened(directory, "auto", disk) as node:
                 recover(node)
                 calls = disk.log.calls
-            return disk.log.until(calls)
+            return log_until(disk.log, calls)
 
     def _expected(self, crash: Crash) -> Expected:
         steps = [step for step in self.recorded.steps if step.calls <= crash.calls]
@@ -194,7 +194,7 @@ class _Trial:
         return Expected(steps, rest[0] if rest else None, crash.killed, self.recorded.mode == "sidecar")
 
     def _is_new(self, image: Image, expected: Expected, killed: bool) -> bool:
-        known = (image.key(), len(expected.steps), expected.in_flight is None, killed)
+        known = (image_key(image), len(expected.steps), expected.in_flight is None, killed)
         if known in self._visited:
             return False
         self._visited.add(known)

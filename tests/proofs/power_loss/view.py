@@ -5,8 +5,9 @@ from typing import Any
 
 import attrs
 
+from tests.support.kit.inline import as_coroutine
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Loc
-from volgraph.testing.sweeps.harness import as_coroutine, run_inline
+from volgraph.testing.sweeps.harness import run_inline
 from volgraph.translators.storage.changelog import XATTROP_INDEX_GFID
 from volgraph.translators.storage.posix import Posix
 

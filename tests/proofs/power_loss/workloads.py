@@ -20,11 +20,11 @@ from tests.proofs.power_loss.session import (
     stop,
 )
 from tests.proofs.power_loss.view import view
+from tests.support.storage.crash_states import log_until, rebuild
+from tests.support.storage.recording_disk import RecordingDisk, recording
 from volgraph.graph import ROOT_GFID
 from volgraph.graph.runtime.syscalls import Disk
-from volgraph.testing.crash.images import rebuild
 from volgraph.testing.crash.model import Log
-from volgraph.testing.crash.recorder import RecordingDisk, recording
 from volgraph.translators.storage.posix.disk import handles
 
 
@@ -159,4 +159,4 @@ def startup_recordings(mode: str, scratch: str) -> Iterator[Recorded]:
                 session.fsync("nnn")
                 session.fsyncdir()
                 calls = disk.log.calls
-            yield Recorded(name, mode, disk.log.until(calls), session.steps, 0)
+            yield Recorded(name, mode, log_until(disk.log, calls), session.steps, 0)

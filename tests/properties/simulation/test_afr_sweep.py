@@ -16,7 +16,9 @@ from tests.proofs.mutants.trees import TREES
 from tests.proofs.operations_attributes import FSETATTR_WITH_SIZE
 from tests.proofs.operations_many_files import MAKE_THREE, WRITE_THREE
 from tests.support.cases import soak, soak_except
+from tests.support.kit.inline import LATE_TOO
 from tests.support.rules import blame_mirror
+from tests.support.simulation.operations import RENAMES_ELSEWHERE, SYMLINK, WRITE_AND_LEAVE
 from tests.support.simulation.sweeps import (
     CHANGES,
     DATA_AND_ENTRY,
@@ -36,8 +38,8 @@ from volgraph.graph import Translator
 from volgraph.testing.sweeps.harness import Replicate
 from volgraph.testing.sweeps.injection import LATE, OK, REPLY_LATE, REQUEST_LOST, Fate, Phase, failing
 from volgraph.testing.sweeps.invariants import INVARIANTS, Majority, any_child
-from volgraph.testing.sweeps.operations import CREATE, RENAMES_ELSEWHERE, SYMLINK, WRITE_AND_LEAVE, WRITEV, Operation
-from volgraph.testing.sweeps.sweep import LATE_TOO, SweepReport, sweep, sweep_heal
+from volgraph.testing.sweeps.operations import CREATE, WRITEV, Operation
+from volgraph.testing.sweeps.sweep import SweepReport, sweep, sweep_heal
 
 MOVE_DIRECTORY = RENAMES_ELSEWHERE[2]
 MORE_KINDS = (*EACH_KIND, WRITE_AND_LEAVE, SYMLINK, MOVE_DIRECTORY)

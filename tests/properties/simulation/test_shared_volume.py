@@ -8,11 +8,11 @@ import attrs
 import pytest
 
 from tests.support.rules import blame_plan
+from tests.support.sharing.one_machine import OneMachine, draw_owners
 from volgraph.sharing import client
 from volgraph.sharing.repeats import Repeat
 from volgraph.testing import History
 from volgraph.testing.runtime.loop import BACKENDS
-from volgraph.testing.simulation.cluster import OneMachine, draw_owners
 from volgraph.testing.simulation.history import failure_report
 from volgraph.testing.simulation.plan import Do, Go, Step, afr, brick, draw_workload
 from volgraph.testing.simulation.simulate import simulate

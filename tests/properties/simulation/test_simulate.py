@@ -14,12 +14,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.support.cases import nightly, soak, soak_except
+from tests.support.kit.register_search import SEARCH_MAX, search
 from tests.support.rules import blame_plan
 from tests.support.simulation.clusters import TREES, simulate_seed
 from tests.support.simulation.schedules import recommended_mirror
 from volgraph.testing.runtime.loop import BACKENDS
 from volgraph.testing.simulation.history import KILLED, History, failure_report, registers, violations
-from volgraph.testing.simulation.linearizability import SEARCH_MAX, search, zones
+from volgraph.testing.simulation.linearizability import zones
 from volgraph.testing.simulation.plan import (
     CRASHES,
     DELAYS,

@@ -11,6 +11,7 @@ from tests.proofs.power_loss.session import BOOT, seams_on
 from tests.proofs.power_loss.states import NEXT_BOOT, Crash, scratch_directory
 from tests.support.cases import soak
 from tests.support.storage.bricks import in_both_modes
+from tests.support.storage.crash_states import crash_states, rebuild
 from tests.support.storage.parking import (
     FORCED,
     INTERNAL,
@@ -27,10 +28,9 @@ from tests.support.storage.parking import (
     stamp,
     state,
 )
+from tests.support.storage.recording_disk import RecordingDisk, recording
 from volgraph.graph import ROOT_GFID, Fd, Gfid, Graph, Loc, Translator
-from volgraph.testing.crash.images import rebuild
 from volgraph.testing.crash.model import Log
-from volgraph.testing.crash.recorder import RecordingDisk, recording
 from volgraph.translators import Memory, Posix
 from volgraph.translators.storage.memory import MemoryStore
 from volgraph.translators.storage.posix.disk.recovery import sweep
@@ -123,7 +123,9 @@ async def test_posix_brick_survives_crash_after_each_system_call(mode: str, samp
     rng, durable = random.Random(1), {}
     for calls in range(min(promises), max(promises) + 1):
         durable = promises.get(calls, durable)
-        states = [(kept | {link} if link + 1 in kept else kept, torn) for kept, torn in log.states(calls, rng, 20, 64)]
+        states = [
+            (kept | {link} if link + 1 in kept else kept, torn) for kept, torn in crash_states(log, calls, rng, 20, 64)
+        ]
         crashes = [(NEXT_BOOT, *each) for each in rng.sample(states, min(samples, len(states)))]
         for boot, kept, torn in [(BOOT, set(range(log.made(calls))), None), *crashes]:
             image = log.image(kept, torn)

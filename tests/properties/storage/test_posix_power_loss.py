@@ -12,6 +12,7 @@ from tests.proofs.power_loss.states import Report, explore, scratch_directory
 from tests.proofs.power_loss.workloads import recordings, sequences, startup_recordings
 from tests.support.cases import nightly, soak
 from tests.support.storage.bricks import in_both_modes, needs_xattrs
+from tests.support.storage.crash_states import crash_states, image_key, log_until
 from tests.support.storage.unprivileged import IN_MEMORY, run_unprivileged, user_directory
 from volgraph.testing.crash.model import ROOT, Image, InitialState, Log
 
@@ -133,9 +134,9 @@ def changed(log: Log, *changes: dict[tuple[object, ...], object]) -> None:
 def images(log: Log) -> list[Image]:
     """Every distinct state that a crash now may leave."""
     found = {}
-    for kept, torn in log.states(log.calls, random.Random(0), 0, every_max=1 << 12):
+    for kept, torn in crash_states(log, log.calls, random.Random(0), 0, every_max=1 << 12):
         image = log.image(kept, torn)
-        found[image.key()] = image
+        found[image_key(image)] = image
     return list(found.values())
 
 
@@ -215,4 +216,4 @@ def test_sync_pins_nothing_before_it_returns() -> None:
     disk.sync(ROOT)
     assert disk.pinned(before) == set()
     assert disk.pinned(disk.calls) == {0}
-    assert disk.until(before).pinned(before) == set()
+    assert log_until(disk, before).pinned(before) == set()

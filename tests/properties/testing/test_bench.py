@@ -7,25 +7,15 @@ import pytest
 
 from tests.proofs.mutants.detectors import majority, mirror, with_fencing
 from tests.support.cases import nightly
+from tests.support.kit.inline import LATE_TOO, as_coroutine, opened_inline
 from tests.support.rules import blame_mirror
+from tests.support.simulation.operations import RENAMES_ELSEWHERE, UNLINK, WRITE_AND_LEAVE, WRITE_AND_REST
 from volgraph.graph import Fd
-from volgraph.testing.sweeps.harness import Bench, Replicate, as_coroutine, opened_inline, run_delayed_work, run_inline
+from volgraph.testing.sweeps.harness import Bench, Replicate, run_delayed_work, run_inline
 from volgraph.testing.sweeps.injection import OK, REQUEST_LOST, Fate, Moment, Phase
 from volgraph.testing.sweeps.invariants import any_child
-from volgraph.testing.sweeps.operations import (
-    APPEND,
-    CALL,
-    CREATE,
-    NEW,
-    RENAMES_ELSEWHERE,
-    UNLINK,
-    WRITE_AND_LEAVE,
-    WRITE_AND_REST,
-    WRITEV,
-    Operation,
-    a_file,
-)
-from volgraph.testing.sweeps.sweep import EVERYWHERE, LATE_TOO, Drawn, Given
+from volgraph.testing.sweeps.operations import APPEND, CALL, CREATE, NEW, WRITEV, Operation, a_file
+from volgraph.testing.sweeps.sweep import EVERYWHERE, Drawn, Given
 from volgraph.translators import Memory
 
 

@@ -5,8 +5,9 @@ import random
 import pytest
 
 from tests.support.kit.events import MIRROR, completed_event
+from tests.support.kit.register_search import search
 from volgraph.testing.simulation.history import Event, History, registers
-from volgraph.testing.simulation.linearizability import search, zones
+from volgraph.testing.simulation.linearizability import zones
 from volgraph.testing.simulation.plan import Do, Fault, Go
 
 

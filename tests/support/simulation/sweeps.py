@@ -9,19 +9,12 @@ import pytest
 from tests.proofs.mutants.detectors import with_fencing
 from tests.proofs.operations_attributes import CHANGES_OF_ATTRIBUTES, SETATTR
 from tests.support.cases import soak_except
+from tests.support.kit.inline import LATE_TOO
+from tests.support.simulation.operations import CHANGES_OF_CONTENTS, CHANGES_OF_NAMES, MKDIR, RENAMES_WITHIN, UNLINK
 from volgraph.testing.sweeps.injection import OK, REPLY_LOST, REQUEST_LOST, Fate, Phase
 from volgraph.testing.sweeps.invariants import INVARIANTS, Majority, any_child
-from volgraph.testing.sweeps.operations import (
-    CHANGES_OF_CONTENTS,
-    CHANGES_OF_NAMES,
-    CREATE,
-    MKDIR,
-    RENAMES_WITHIN,
-    UNLINK,
-    WRITEV,
-    Operation,
-)
-from volgraph.testing.sweeps.sweep import EVERYWHERE, LATE_TOO, SweepReport, sweep
+from volgraph.testing.sweeps.operations import CREATE, WRITEV, Operation
+from volgraph.testing.sweeps.sweep import EVERYWHERE, SweepReport, sweep
 
 CHANGES = (*CHANGES_OF_CONTENTS, *CHANGES_OF_ATTRIBUTES, *CHANGES_OF_NAMES)
 ONE_TRANSACTION = tuple(change for change in CHANGES if not change.twice)

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 import anyio
 import pytest
 
+from tests.support.kit.inline import opened_inline
 from volgraph.graph import (
     ROOT_GFID,
     Call,
@@ -25,7 +26,7 @@ from volgraph.graph import (
     Xattrs,
 )
 from volgraph.testing.runtime.network import simulated
-from volgraph.testing.sweeps.harness import Suspended, opened_inline, run_inline
+from volgraph.testing.sweeps.harness import Suspended, run_inline
 from volgraph.testing.sweeps.injection import (
     LATE,
     OK,

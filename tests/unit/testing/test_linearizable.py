@@ -4,7 +4,8 @@ import random
 
 import pytest
 
-from volgraph.testing.simulation.linearizability import NEVER, Operation, read, search, write, zones
+from tests.support.kit.register_search import search
+from volgraph.testing.simulation.linearizability import NEVER, Operation, read, write, zones
 
 
 def linearizable(*operations: Operation) -> bool:

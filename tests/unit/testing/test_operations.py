@@ -5,9 +5,11 @@ import errno
 import pytest
 
 from tests.proofs.operations_attributes import CHANGES_OF_ATTRIBUTES
+from tests.support.kit.inline import as_coroutine, opened_inline
+from tests.support.simulation.operations import CHANGES_OF_CONTENTS, CHANGES_OF_NAMES
 from volgraph.graph import FOPS, Fd, FopKind, Translator
-from volgraph.testing.sweeps.harness import as_coroutine, opened_inline, run_inline
-from volgraph.testing.sweeps.operations import CALL, CHANGES_OF_CONTENTS, CHANGES_OF_NAMES, Operation, a_file
+from volgraph.testing.sweeps.harness import run_inline
+from volgraph.testing.sweeps.operations import CALL, Operation, a_file
 from volgraph.translators import Afr, Memory
 
 CHANGES = (*CHANGES_OF_CONTENTS, *CHANGES_OF_ATTRIBUTES, *CHANGES_OF_NAMES)

@@ -4,7 +4,6 @@
 - `model`: the persistence rules, and the enumeration of crash states.
 - `interception`: records a program's changes by patching Python's file functions.
 - `calls`: numbers those calls and injects failures.
-- `recorder`: records the changes of a brick.
 - `images`: reads a directory, and materializes a disk image.
 - `report`: failure reports and the deadline for a program that hangs.
 """

@@ -121,11 +121,10 @@ class CrashStats:
     """Whether there were more cases than `examples` allows."""
 
     def __str__(self) -> str:
+        hint = "; raise `examples` to try the remaining cases" if self.cut_short else ""
         return (
             f"{self.calls} calls, {self.promises} promises: kept in {self.losses} states after a power loss,"
-            f" and in {self.failures} runs in which a call failed or the disk was full"
-            + "; raise `examples` to try the remaining cases"
-            * self.cut_short
+            f" and in {self.failures} runs in which a call failed or the disk was full{hint}"
         )
 
 
@@ -186,7 +185,7 @@ def check_crash_safety(
     try:
         with (
             outside_loop(),  # the program may call `asyncio.run`
-            tempfile.TemporaryDirectory(prefix="survives-", dir=_fast_temp_dir(), ignore_cleanup_errors=True) as above,
+            tempfile.TemporaryDirectory(prefix="volgraph-", dir=_fast_temp_dir(), ignore_cleanup_errors=True) as above,
             patched_globally(watch.replacements() | syncs.replacements()),
         ):
             directory = os.path.join(os.path.realpath(above), "directory")

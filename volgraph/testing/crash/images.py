@@ -1,13 +1,11 @@
 """Read the contents of a directory, and materialize the disk image that a power loss leaves."""
 
 import os
-import sqlite3
 import stat
-import stat as mode_bits
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from .model import ROOT, Image, Snapshot
+from .model import ROOT, Image
 
 
 class Found(NamedTuple):
@@ -83,16 +81,10 @@ def _plain(found: Found | None) -> tuple[int, bytes] | None:
 
 
 # --- materializing a disk image ---------------------------------------------------------------------------------------
-# The image, including its sidecar database, is written to an empty directory.
-
-DATABASE = b".glusterfs/volgraph.sidecar"
 
 
 def rebuild(image: Image, directory: str) -> dict[int, int]:
-    """Write `image` into the empty `directory`, and return a map from inode number to object.
-
-    `image.database` is replaced by a database whose rows refer to the new inodes.
-    """
+    """Write `image` into the empty `directory`, and return a map from inode number to object."""
     paths = {ROOT: os.fsencode(directory)}
     for above, name, obj in image.tree():
         path = paths[above] + b"/" + name
@@ -103,23 +95,16 @@ def rebuild(image: Image, directory: str) -> dict[int, int]:
             _make(image, obj, path)
     for obj, path in paths.items():
         _apply_attributes(image, obj, path)
-    found = {os.lstat(path).st_ino: obj for obj, path in paths.items()}
-    if (ROOT, b".glusterfs") not in image.entries:
-        image.database = None
-    if image.database is not None:
-        image.database = _remap_inodes(image.database, found)
-        with open(paths[ROOT] + b"/" + DATABASE, "wb") as file:
-            file.write(image.database.data)
-    return found
+    return {os.lstat(path).st_ino: obj for obj, path in paths.items()}
 
 
 def _make(image: Image, obj: int, path: bytes) -> None:
     born = image.objects[obj]
     if born.is_dir:
         os.mkdir(path)
-    elif mode_bits.S_ISLNK(born.mode):
+    elif stat.S_ISLNK(born.mode):
         os.symlink(born.target, path)
-    elif mode_bits.S_ISREG(born.mode):
+    elif stat.S_ISREG(born.mode):
         fd = os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY)
         os.write(fd, image.data.get(obj, b""))
         os.close(fd)
@@ -132,30 +117,7 @@ def _apply_attributes(image: Image, obj: int, path: bytes) -> None:
     owner = image.attributes.get((obj, "owner"), born.owner)
     if owner != (os.geteuid(), os.getegid()):
         os.chown(path, *owner, follow_symlinks=False)
-    if not mode_bits.S_ISLNK(born.mode):
-        os.chmod(path, mode_bits.S_IMODE(image.attributes.get((obj, "mode"), born.mode)))
+    if not stat.S_ISLNK(born.mode):
+        os.chmod(path, stat.S_IMODE(image.attributes.get((obj, "mode"), born.mode)))
     for (_, key), value in image.xattrs(obj).items():
         os.setxattr(path, key, value, follow_symlinks=False)
-
-
-def _remap_inodes(snapshot: Snapshot, now: dict[int, int]) -> Snapshot:
-    """Return the database with its rows updated to the new inode numbers.
-
-    The row of an object that no longer exists gets an unused inode number.
-    """
-    inode_of = {obj: inode for inode, obj in now.items()}
-    plain = bytearray(snapshot.data)
-    plain[18] = plain[19] = 1  # turn off WAL mode, which an in-memory database does not support
-    database = sqlite3.connect(":memory:", isolation_level=None)
-    try:
-        database.deserialize(bytes(plain))
-        rows = database.execute("SELECT * FROM objects").fetchall()
-        database.execute("BEGIN")
-        database.execute("DELETE FROM objects")
-        for number, (gfid, kind, inode, *places) in enumerate(rows):
-            new = inode_of.get(snapshot.inodes.get(inode, -1), (1 << 62) + number)
-            database.execute("INSERT INTO objects VALUES (?, ?, ?, ?, ?, ?, ?)", (gfid, kind, new, *places))
-        database.execute("COMMIT")
-        return Snapshot(database.serialize(), now)
-    finally:
-        database.close()

@@ -1,8 +1,8 @@
 """A model of the states in which a power loss may leave a disk.
 
 It describes a journaling file system that persists no more than it must. A `Log` records, in order, the changes made by
-each system call of a brick, and which of them were synced. A crash preserves all synced changes, and any subset of the
-others that these rules allow:
+each system call of a program, and which of them were synced. A crash preserves all synced changes, and any subset of
+the others that these rules allow:
 
 - Changes to the same directory entry, attribute or file size persist in order: a later one requires the earlier.
 - An entry persists only together with the attributes (mode, owner, xattrs, symlink target) that its object had when the
@@ -23,7 +23,7 @@ import itertools
 import math
 import random
 import re
-import stat as mode_bits
+import stat
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
@@ -32,7 +32,7 @@ from typing import Any, NamedTuple
 import attrs
 
 ROOT = 0
-"""The object number of the brick's root directory."""
+"""The object number of the root directory."""
 
 type Key = tuple[Any, ...]
 """Identifies what a change modifies.
@@ -53,7 +53,7 @@ class InitialState:
 
     @property
     def is_dir(self) -> bool:
-        return mode_bits.S_ISDIR(self.mode)
+        return stat.S_ISDIR(self.mode)
 
 
 @attrs.frozen
@@ -120,17 +120,6 @@ class Image:
                 found += inside.pop(obj, ())
         return found
 
-    def key(self) -> Key:
-        """Return a key that is equal for two states if a brick started on them could not distinguish them."""
-        tree = self.tree()
-        alive = {ROOT, *(obj for _, _, obj in tree)}
-        return (
-            frozenset(tree),
-            frozenset(item for item in self.attributes.items() if item[0][0] in alive and item[1] is not None),
-            frozenset(item for item in self.data.items() if item[0] in alive),
-            self.database,
-        )
-
 
 @attrs.define(eq=False)
 class Effect:
@@ -185,16 +174,6 @@ class Log:
             if key[0] == "attribute":
                 self._attributes[key[1]].add(number)
         self.effects.append(Effect(self.calls, changes, needs))
-
-    def until(self, calls: int) -> Log:
-        """Return this log as it was after the first `calls` calls."""
-        log = Log(attrs.evolve(self.base, objects=dict(self.base.objects)))
-        for effect in self.effects[: self.made(calls)]:
-            log.calls = effect.call
-            log.add(effect.changes)
-        log.calls = calls
-        log.syncs = [(call, kept) for call, kept in self.syncs if call <= calls]
-        return log
 
     def _emptied(self, key: Key) -> set[int]:
         """If the entry refers to a directory, return the changes to its entries, which must precede its removal."""
@@ -262,44 +241,6 @@ class Log:
     def made(self, calls: int) -> int:
         """Return the number of effects of the first `calls` calls."""
         return sum(effect.call <= calls for effect in self.effects)
-
-    def states(
-        self, calls: int, rng: random.Random, drawn: int, every_max: int
-    ) -> Iterator[tuple[set[int], int | None]]:
-        """Yield possible states after a crash, each as the effects that persist and the one that is torn, if any.
-
-        The first states keep these of the unsynced effects: all, none, each prefix, each one alone, and all but each
-        one. Then the last write is torn. Finally come all subsets if there are at most `every_max`, or else `drawn`
-        random ones. Some states are yielded more than once.
-        """
-        pinned = self.pinned(calls)
-        unsynced = [number for number in range(self.made(calls)) if number not in pinned]
-        yield {*pinned, *unsynced}, None
-        yield set(pinned), None
-        for count in range(1, len(unsynced)):
-            yield {*pinned, *unsynced[:count]}, None
-        for one in unsynced:
-            yield pinned | self.closed((one,)), None
-            yield self._without(pinned, unsynced, {one}), None
-        writes = [number for number in unsynced if any(key[0] == "data" for key in self.effects[number].changes)]
-        if writes:
-            yield {*pinned, *unsynced}, writes[-1]
-            yield pinned | self.closed(writes[-1:]), writes[-1]
-        if 1 << len(unsynced) <= every_max:
-            for bits in range(1 << len(unsynced)):
-                lost = {number for at, number in enumerate(unsynced) if bits >> at & 1}
-                yield self._without(pinned, unsynced, lost), None
-            return
-        for _ in range(drawn):
-            likely = rng.choice((0.1, 0.3, 0.5))
-            yield self._without(pinned, unsynced, {number for number in unsynced if rng.random() < likely}), None
-
-    def _without(self, pinned: set[int], unsynced: list[int], lost: set[int]) -> set[int]:
-        kept = set(pinned)
-        for number in unsynced:
-            if number not in lost and self.effects[number].needs <= kept:
-                kept.add(number)
-        return kept
 
 
 # --- ext4 and POSIX variants ------------------------------------------------------------------------------------------

@@ -30,7 +30,7 @@ from volgraph.vfs.resolver import components
 from volgraph.volume import Volume
 
 from .. import _options
-from .._common import Brick, CheckFailed, Factory, errnos_of, memory_brick, stack_of
+from .._common import Brick, CheckFailed, Factory, errnos_of, memory_brick, stack_of, with_left_out
 from ..payloads import payload
 from ..runtime.loop import outside_loop
 from .reference import SEEKS, PlainDirectory, Seen
@@ -87,7 +87,7 @@ class Tally:
     def __str__(self) -> str:
         text = f"{self.total} steps of {len(self.steps)} kinds, {self.done.total()} without an error"
         text += f"; not supported: {', '.join(sorted(self.refused))}" if self.refused else ""
-        return "\n".join([text, *(f"skipped {what}: {why}" for what, why in self.left_out.items())])
+        return with_left_out(text, self.left_out)
 
 
 class PartiallyApplied(Exception):

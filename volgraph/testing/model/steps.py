@@ -1,4 +1,4 @@
-"""The steps of `like_a_directory`, and how they are generated.
+"""The steps of `check_against_directory`, and how they are generated.
 
 A step is a tuple that can be printed and replayed: `("rename", b"a", b"d/b")`. Each step is drawn as a few random bytes
 that are only interpreted when it runs. The first byte selects the operation, and the others select among the objects
@@ -289,6 +289,6 @@ def plans() -> SearchStrategy[Plan]:
     """Return a strategy for plans in which Hypothesis draws only the seed of a random generator.
 
     If Hypothesis drew the plan itself, it would mutate earlier plans, and its examples would be too similar. It need
-    not shrink plans either, because `like_a_directory` shrinks the steps.
+    not shrink plans either, because `check_against_directory` shrinks the steps.
     """
     return st.randoms(use_true_random=True).map(Plan.drawn)

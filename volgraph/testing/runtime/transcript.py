@@ -12,6 +12,7 @@ from contextvars import ContextVar
 from hashlib import blake2b
 from pkgutil import resolve_name
 from threading import get_ident
+from types import FrameType
 from typing import Any
 
 LINES_KEPT = 40
@@ -54,7 +55,7 @@ class Transcript:
             self._steps_at_this_time = 0
         self.steps += 1
         self._steps_at_this_time += 1
-        self._enter(f"task {task} {name}")
+        self.note(f"task {task} {name}")
         if self._steps_at_this_time > self._steps_max:
             self._steps_at_this_time = 0  # so that tasks can still clean up
             raise SimLivelock(f"{self._steps_max} task steps at virtual time {now:.6f}; the last was in {name}")
@@ -63,9 +64,6 @@ class Transcript:
             raise SimLivelock(f"{self.steps} task steps until virtual time {now:.6f}; the last was in {name}")
 
     def note(self, text: str) -> None:
-        self._enter(text)
-
-    def _enter(self, text: str) -> None:
         self._recent.append((self.now, text))
         self._hash.update(f"{self.now!r} {text}\n".encode(errors="surrogateescape"))
 
@@ -90,14 +88,18 @@ def recording(transcript: Transcript) -> Iterator[None]:
         _current.reset(token)
 
 
+def awaiting_frames(coroutine: Any) -> Iterator[FrameType]:
+    """Yield the frames of a suspended coroutine, outermost first."""
+    while frame := getattr(coroutine, "cr_frame", None) or getattr(coroutine, "gi_frame", None):
+        yield frame
+        coroutine = getattr(coroutine, "cr_await", None) or getattr(coroutine, "gi_yieldfrom", None)
+
+
 def where(coroutine: Any) -> str:
     """Describe where a coroutine is suspended: the functions in its await chain, and the line of the innermost."""
-    names, line = [], ""
-    while (frame := getattr(coroutine, "cr_frame", None) or getattr(coroutine, "gi_frame", None)) is not None:
-        names.append(frame.f_code.co_qualname)
-        line = f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
-        coroutine = getattr(coroutine, "cr_await", None) or getattr(coroutine, "gi_yieldfrom", None)
-    return f"{' > '.join(names)} {line}"
+    frames = [*awaiting_frames(coroutine)]
+    line = f"{os.path.basename(frames[-1].f_code.co_filename)}:{frames[-1].f_lineno}" if frames else ""
+    return f"{' > '.join(frame.f_code.co_qualname for frame in frames)} {line}"
 
 
 # --- forbidding worker threads ----------------------------------------------------------------------------------------

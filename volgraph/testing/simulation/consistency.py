@@ -36,6 +36,7 @@ from .scene import (
     WRITEBACK,
     WRITES,
     Line,
+    clients_of,
     disks_of,
     key_errors,
     read,
@@ -298,15 +299,13 @@ class Subject:
         __tracebackhide__ = True
         if factory is None and store is None:
             raise ValueError("nothing to check: pass a factory for a translator, or store=...")
-        if not 1 <= clients <= len(CLIENTS):
-            raise ValueError(f"clients={clients}: choose 1 to {len(CLIENTS)}")
         if store is not None and not callable(store):
             raise TypeError(f"store must be the class, as in store={type(store).__name__}, not an instance")
         disks = disks_of(copies)
         validate_factory(factory, disks)
         kinds, groups = select(host_faults, IN_SCENES), siblings_in(factory, disks)
         changes = (*WRITES, *ERASURES) if store is None else ("put", "remove")
-        cast = Cast(disks, groups, CLIENTS[:clients], kinds, changes, store is None, survives_loss)
+        cast = Cast(disks, groups, clients_of(clients), kinds, changes, store is None, survives_loss)
         return cls(factory, store or Files, cast)
 
     def play(self, scene: Sequence[Line] | Walk, stage_type: type[Stage] = Stage) -> Story:

@@ -27,6 +27,8 @@ CALL_SECONDS = 0.005
 """The longest round trip of a network."""
 CUTS = {"sick": 20.0, "loses": 1.0, KILLED: 1.0}
 """The ways to cut an operation short at a commit point, with their relative frequencies."""
+CUTS_OF_ONE_DISK = {("after", False): 3.0, ("before", False): 1.0}
+"""When to cut at a place that calls one disk, and whether every replica is a victim."""
 DAMAGING = ("power", "evicts", "short", WRITEBACK)
 """The faults after which a disk may lack what a client has in its cache."""
 
@@ -246,7 +248,7 @@ class Director:
         if fault is None:
             # A failure before the call, on all disks that it goes to, leaves nothing undecided.
             cuts = {("before", False): 8.0, ("after", True): 1.8 if self.offline else 0.6, ("before", True): 0.7}
-            when, hits_all = self._place_map.sampler.draw(cuts if place.has_many_disks else _CUTS_OF_ONE_DISK)
+            when, hits_all = self._place_map.sampler.draw(cuts if place.has_many_disks else CUTS_OF_ONE_DISK)
             fault = CallFault(draw(rng, {does: share for does, share in CUTS.items() if self.may_use(does)}), when)
             victims = most
         else:
@@ -297,9 +299,6 @@ class Director:
         journal = self.stage.hosts[disk].store.journal
         assert journal is not None
         return journal.changes
-
-
-_CUTS_OF_ONE_DISK = {("after", False): 3.0, ("before", False): 1.0}
 
 
 def waits_for_call(fault: Line) -> bool:

@@ -2,10 +2,7 @@
 
 Each operation takes effect at one instant between its call and its return. A history is linearizable if these instants
 can be chosen so that every read returns the most recently written value. A write whose outcome is unknown returns at
-infinity.
-
-`zones` is fast (n log n) but requires every written value to be unique. `search` accepts any values and tries possible
-orders (Wing, Gong, Lowe). It is meant for small histories, and for testing `zones` itself.
+infinity. `zones` decides that in n log n steps, but requires every written value to be unique.
 """
 
 import math
@@ -16,8 +13,6 @@ from itertools import pairwise
 import attrs
 
 NEVER = math.inf
-SEARCH_MAX = 64
-"""The maximum number of operations for `search`, whose cost grows steeply with the number of concurrent ones."""
 
 
 class Access(Enum):
@@ -115,30 +110,3 @@ def _conflict(found: list[_Zone]) -> str:
         if outer is not None and outer.low < zone.low and zone.high < outer.high:
             return f"{outer.value!r} was current from {outer.low} to {outer.high}, and so was {zone.value!r} in between"
     return ""
-
-
-def search(operations: Iterable[Operation], initial: Hashable = None) -> bool:
-    """Return whether there is an order in which every read returns the most recently written value.
-
-    The search tries each operation that may come next, and visits no state twice.
-    """
-    todo = sorted(operations, key=lambda each: each.called)
-    if len(todo) > SEARCH_MAX:
-        raise ValueError(f"{len(todo)} operations are more than {SEARCH_MAX}")
-    required = sum(1 << number for number, each in enumerate(todo) if not each.maybe)
-    seen: set[tuple[int, Hashable]] = {(0, initial)}
-    stack: list[tuple[int, Hashable]] = [(0, initial)]
-    while stack:
-        done, value = stack.pop()
-        if done & required == required:
-            return True
-        left = [(number, each) for number, each in enumerate(todo) if not done >> number & 1]
-        deadline = min(each.returned for _, each in left)
-        for number, each in left:
-            if each.called > deadline or (each.access is Access.READ and each.value != value):
-                continue
-            after = done | 1 << number, each.value
-            if after not in seen:
-                seen.add(after)
-                stack.append(after)
-    return False

@@ -6,7 +6,7 @@
 
 Events are separated by newlines or `;`, and each has the form `SECONDS WHO DOES [WHAT]`. A write may add a size, as in
 `0 one replace d/x 150K`, and a fault may wait for a call, as in `5 b power before rename`. A failure prints this text,
-and both `play` and pytest's `--volgraph-replay` accept it.
+and both `replay=` and pytest's `--volgraph-replay` accept it.
 """
 
 import re
@@ -110,6 +110,13 @@ def disks_of(copies: int) -> str:
     if not 1 <= copies <= COPIES_MAX:
         raise ValueError(f"copies={copies}: choose 1 to {COPIES_MAX} disks")
     return DISKS[:copies]
+
+
+def clients_of(clients: int) -> Sequence[str]:
+    """Return the names of the first `clients` clients."""
+    if not 1 <= clients <= len(CLIENTS):
+        raise ValueError(f"clients={clients}: choose 1 to {len(CLIENTS)}")
+    return CLIENTS[:clients]
 
 
 def read(text: str, copies: int) -> list[Line]:

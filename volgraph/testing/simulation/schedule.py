@@ -15,7 +15,7 @@ import attrs
 
 from volgraph.graph import FOPS
 
-from .scene import CLIENTS, disks_of
+from .scene import clients_of, disks_of
 
 DEATHS = ("kill", "vanish")
 """The faults that hit a client's workers, and no server."""
@@ -103,12 +103,10 @@ class FaultSpace:
 
     def __init__(self, copies: int, clients: int, kinds: Collection[str]) -> None:
         __tracebackhide__ = True
-        if not 1 <= clients <= len(CLIENTS):
-            raise ValueError(f"clients={clients}: choose 1 to {len(CLIENTS)}")
         chosen = {kinds} if isinstance(kinds, str) else set(kinds)
         if not chosen or not chosen.issubset(KINDS):
             raise ValueError(f"faults={kinds!r}: choose one or more of {', '.join(KINDS)}")
-        self.servers, self.clients = disks_of(copies), CLIENTS[:clients]
+        self.servers, self.clients = disks_of(copies), clients_of(clients)
         self.kinds = [kind for kind in KINDS if kind in chosen]
 
     def draw(self, choose: Callable[[Sequence[Any]], Any], moment: Moment, kinds: Sequence[str]) -> ScheduledFault:

@@ -19,7 +19,7 @@ from zlib import crc32
 import anyio
 import attrs
 
-from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Gfid, Graph, Loc, Seams, Translator, fail
+from volgraph.graph import NULL_GFID, ROOT_GFID, ROOT_LOC, Call, Fd, Gfid, Graph, Loc, Seams, Translator, fail
 from volgraph.graph.admin import Healable, Membership, SelfHealing, find_all, mirrors_in
 from volgraph.graph.healing import HealRequest
 from volgraph.graph.host import errorcode
@@ -28,9 +28,8 @@ from volgraph.graph.logs import best_effort, get_logger, ignoring
 from volgraph.translators.base import BlockTransform, saved_tails
 
 from .. import _common, _options
-from .._common import CheckFailed, innermost_error, quiet, replay_call, validate_stack
+from .._common import CheckFailed, innermost_error, quiet, replay_call, validate_stack, with_left_out
 from ..payloads import payload
-from ..replicators import with_left_out
 from ..runtime.loop import run
 from ..runtime.transcript import note
 from ..sweeps.invariants import Image, with_arbiters_filled
@@ -510,12 +509,12 @@ class Worker:
     async def _unlink(self, event: Event) -> None:
         await self._lookup(event)
         event.tried = True
-        await self.top.unlink(self._call(), Loc(event.gfid or Gfid(bytes(16)), ROOT_GFID, event.name))
+        await self.top.unlink(self._call(), Loc(event.gfid or NULL_GFID, ROOT_GFID, event.name))
 
     async def _rename(self, event: Event) -> None:
         await self._lookup(event)
         event.tried = True
-        old = Loc(event.gfid or Gfid(bytes(16)), ROOT_GFID, event.name)
+        old = Loc(event.gfid or NULL_GFID, ROOT_GFID, event.name)
         await self.top.rename(self._call(), old, Loc(parent=ROOT_GFID, name=event.target))
 
 
@@ -658,7 +657,7 @@ def _workload(steps: Iterable[TimedStep]) -> list[list[Step]]:
 
 
 def code(history: History) -> str:
-    """Return the plan as Python code. It uses names from this package's `simulate`, `workload` and `tree` modules."""
+    """Return the plan as Python code. It uses `simulate`, and the names of the module `plan`."""
     lines = ["import errno"] if any(fault.code for fault in history.faults) else []
     lines += ["simulate(", f"    {tree_code(history.tree)},", "    ["]
     for steps in history.workload:

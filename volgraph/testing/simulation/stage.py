@@ -22,7 +22,7 @@ from volgraph.translators import Client, Server
 from volgraph.translators.storage.memory import Keep
 from volgraph.volume import Volume
 
-from .._common import innermost_error, made_by, validate_stack
+from .._common import first_error, innermost_error, made_by, validate_stack
 from ..payloads import ALPHABET
 from ..replicators import is_guarded, reads_strictly
 from .cluster import Cluster, Gate, Write, to_brick
@@ -394,9 +394,7 @@ async def _operate(call: Coroutine[Any, Any, None], operation: Done) -> None:
             try:
                 await cancelled_once(call)
             except* OSError as refused:  # also inside a group, as raised by a task group in the store
-                error: BaseException = refused
-                while isinstance(error, BaseExceptionGroup):
-                    error = error.exceptions[0]
+                error = first_error(refused)
                 message = str(error) or type(error).__name__  # `asyncio.timeout` gives "", which would count as success
                 operation.error = errorcode.get(getattr(error, "errno", None) or 0, message)
             operation.returned = anyio.current_time()

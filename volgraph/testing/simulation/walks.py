@@ -146,13 +146,8 @@ class Walk:
     """One scene of a search. `number` counts the walks; the first are short, so that a plain bug is found quickly."""
 
     def __init__(self, rng: random.Random, cast: Cast, place_map: PlaceMap, number: int) -> None:
-        self._rng, self._cast, self._place_map, self._sampler, self._number = (
-            rng,
-            cast,
-            place_map,
-            place_map.sampler,
-            number,
-        )
+        self._rng, self._cast, self._number = rng, cast, number
+        self._place_map, self._sampler = place_map, place_map.sampler
         self._siblings = rng.choice((cast.groups[0], rng.choice(cast.groups))) if number else cast.groups[0]
         self._subtrees = self._siblings.subtrees
         self._may_destroy = cast.survives_loss or self._siblings.survive_loss
@@ -416,8 +411,8 @@ class Walk:
         for number, offline in enumerate(islice(cycle(self._draw_views()), PROBES_MAX)):
             client = self._draw_reader(chance_of_same=0.15 if number else 0.3)
             await self._outage(offline, CHEAP_OUTAGES)
-            while director.unwritten and number:  # only now does a disk show what a failed sync has lost
-                await director.add(director.unwritten.pop(), "evicts")
+            if number:  # the first read still finds the data of a failed sync in the cache
+                await self._evict_unwritten()
             if rng.random() < (0.5 if director.is_damaged else 0.04):
                 await self._restart(client)
             for key in dict.fromkeys([keys[0], *rng.choices(keys, k=rng.choice((0, 1, 1)))]):
@@ -448,13 +443,17 @@ class Walk:
 
     async def _read_all_keys(self) -> None:
         """Read without a cache, and mostly without the first subtree, which the last reads may prefer."""
-        rng, director, subtrees = self._rng, self._director, self._subtrees
+        rng, subtrees = self._rng, self._subtrees
         await self._outage([rng.choice((subtrees[0], rng.choice(subtrees)))] if len(subtrees) > 1 else ())
-        while director.unwritten:
-            await director.add(director.unwritten.pop(), "evicts")
+        await self._evict_unwritten()
         await self._restart(self._client)
         for key in [key for key in self._keys.last_changes if not key.startswith(UNLINKED)]:
             await self._read(self._client, key)
+
+    async def _evict_unwritten(self) -> None:
+        """Let the disks show what their failed syncs have lost."""
+        while self._director.unwritten:
+            await self._director.add(self._director.unwritten.pop(), "evicts")
 
     async def _restart(self, client: str) -> None:
         await self._director.add(client, "dies")

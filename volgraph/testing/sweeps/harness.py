@@ -73,11 +73,6 @@ def run_inline[R](work: Coroutine[Any, Any, R], checkpoints: int = 0) -> R:
     raise Suspended(f"suspended without an event loop to resume it: {place}")
 
 
-async def as_coroutine(fop: Any) -> Any:
-    """Wrap any awaitable in a coroutine, as in `run_inline(as_coroutine(brick.lookup(call, loc)))`."""
-    return await fop
-
-
 class ManualClock(SimClock):
     """A clock for a graph without an event loop. Each reading is one microsecond after the previous one.
 
@@ -180,15 +175,6 @@ def close_inline(graph: Graph) -> None:
     graph.tasks.end_daemons()
     for node in reversed(graph.nodes):
         run_inline(node.stop())
-
-
-@contextmanager
-def opened_inline(top: Translator, seams: Seams | None = None) -> Iterator[Graph]:
-    graph = open_inline(top, seams)
-    try:
-        yield graph
-    finally:
-        close_inline(graph)
 
 
 # --- bricks and clients -----------------------------------------------------------------------------------------------

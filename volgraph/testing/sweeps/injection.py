@@ -9,7 +9,7 @@ without an event loop.
 
 import errno
 import itertools
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from enum import Enum
 from typing import Any, ClassVar, Concatenate, Final
 
@@ -37,6 +37,8 @@ from volgraph.graph import (
 from volgraph.translators.storage.changelog import NO_COUNTERS
 
 from ..runtime.transcript import note
+
+CHANGING_KINDS = FopKind.DATA, FopKind.METADATA, FopKind.ENTRY
 
 
 class Phase(Enum):
@@ -280,7 +282,7 @@ class FaultInjector(Translator):
         if moment.fate.kind is FateKind.REPLY_LATE:
             act = _done(act)
         elif moment.fate.code:
-            act = _refusing(moment.fate.code, self.name)
+            act = _raising(fail(moment.fate.code, self.name))
         self._delayed.append((moment, act, ReplyFuture()))
         return self._delayed[-1][2]
 
@@ -323,7 +325,7 @@ class FaultInjector(Translator):
         owner = call.lk_owner
         kind = FOPS[fop]
         if kind is FopKind.LOCK and fop != "lk":
-            if _unlocks(args):
+            if unlocks(args):
                 self._operating.discard(owner)
                 return Phase.UNLOCK
             return Phase.LOCK
@@ -333,7 +335,7 @@ class FaultInjector(Translator):
             return Phase.POST_OP if owner in self._operating else Phase.PRE_OP
         if fop == "fsync" and owner in self._operating:
             return Phase.FSYNC
-        if kind in (FopKind.DATA, FopKind.METADATA, FopKind.ENTRY):
+        if kind in CHANGING_KINDS:
             self._operating.add(owner)
             return Phase.OP
         return Phase.OUTSIDE
@@ -355,10 +357,6 @@ def _done(act: Callable[[], Any]) -> Callable[[], Any]:
     except OSError as error:
         return _raising(error)
     return lambda: answer
-
-
-def _refusing(code: int, name: str) -> Callable[[], Any]:
-    return _raising(fail(code, name))
 
 
 def _raising(error: OSError) -> Callable[[], Any]:
@@ -407,10 +405,8 @@ def _adds(counters: bytes) -> bool:
     return any(any(counters[at : at + 4]) and counters[at] < 0x80 for at in range(0, len(counters), 4))
 
 
-def _unlocks(args: tuple[Any, ...]) -> bool:
-    """Return whether this lock fop releases a lock."""
+def unlocks(args: Iterable[object]) -> bool:
+    """Return whether a fop with these arguments releases a lock."""
     return any(
-        (isinstance(each, Flock) and each.type == LockType.UNLOCK)
-        or (isinstance(each, EntryLockCommand) and each is EntryLockCommand.UNLOCK)
-        for each in args
+        arg.type == LockType.UNLOCK if isinstance(arg, Flock) else arg is EntryLockCommand.UNLOCK for arg in args
     )

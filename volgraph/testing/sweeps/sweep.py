@@ -25,14 +25,12 @@ from volgraph.graph import Translator, children_first
 from volgraph.translators.cluster.afr import with_modes
 
 from .. import _options
-from .._common import CheckFailed, replay_call
-from ..replicators import AFR_INVARIANTS, Replicators, with_left_out
+from .._common import CheckFailed, replay_call, with_left_out
+from ..replicators import AFR_INVARIANTS, Replicators
 from ..runtime.loop import outside_loop
 from .harness import Bench, BlackBoxBench, Replicate, Unsupported, opt_out, validated_stack
 from .injection import (
-    LATE,
     OK,
-    REPLY_LATE,
     REPLY_LOST,
     REQUEST_LOST,
     Fate,
@@ -40,7 +38,6 @@ from .injection import (
     Moment,
     Phase,
     failing,
-    failing_late,
     short,
 )
 from .invariants import INVARIANTS, Majority, Quorum, Trial, any_child, broken_by, explained, intersecting, quorums
@@ -155,14 +152,6 @@ class Given:
 FATES = (OK, REQUEST_LOST, REPLY_LOST, failing(errno.EIO))
 CHANGE = (Phase.LOCK, Phase.PRE_OP, Phase.OP, Phase.FSYNC, Phase.POST_OP, Phase.UNLOCK)
 EVERYWHERE: Mapping[Phase, Sequence[Fate]] = dict.fromkeys(CHANGE, FATES)
-LATE_TOO: Mapping[Phase, Sequence[Fate]] = {
-    **dict.fromkeys(CHANGE, (*FATES, LATE, REPLY_LATE, failing_late(errno.EIO))),
-    Phase.UNLOCK: (OK, REQUEST_LOST, REPLY_LOST, LATE, REPLY_LATE),
-}
-"""Fates that include late replies, for replicators that do not wait for stragglers.
-
-An unlock is never rejected. Such replicators unlock between two changes, and the second would block on the leaked lock.
-"""
 BLACK_BOX_FATES: Mapping[Phase, Sequence[Fate]] = {
     **EVERYWHERE,
     Phase.UNLOCK: (OK, REQUEST_LOST, REPLY_LOST),

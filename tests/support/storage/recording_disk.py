@@ -9,8 +9,7 @@ from typing import Any
 
 from volgraph.graph.host import IS_LINUX
 from volgraph.graph.runtime.syscalls import KEEP_SIZE, Disk
-
-from .model import ROOT, Image, InitialState, Log, Snapshot
+from volgraph.testing.crash.model import ROOT, Image, InitialState, Log, Snapshot
 
 if IS_LINUX:
     import fcntl
