@@ -15,23 +15,26 @@ nav:
       - guide/concepts.md
       - guide/guarantees.md
       - limits.md
-      - guide/other-systems.md
       - repository/examples/README.md
+  - Store files:
+      - guide/python.md
+      - guide/command-line.md
+      - guide/fsspec.md
+      - guide/mount.md
+      - guide/timeouts.md
+      - guide/web-services.md
+      - guide/watch.md
+      - guide/other-systems.md
+      - guide/glusterfs.md
   - Assemble:
-      - guide/stacks.md
       - guide/mirrors.md
       - guide/servers.md
       - guide/two-servers.md
-      - guide/failover.md
       - guide/trees.md
+      - guide/failover.md
+      - guide/stacks.md
       - guide/unify.md
       - guide/encryption.md
-      - guide/python.md
-      - guide/timeouts.md
-      - guide/web-services.md
-      - guide/fsspec.md
-      - guide/watch.md
-      - guide/glusterfs.md
   - Extend:
       - guide/writing-translators.md
       - guide/recipes.md
@@ -43,11 +46,9 @@ nav:
       - guide/testing-kit.md
       - guide/replicator.md
   - Operate:
-      - guide/command-line.md
       - guide/deploy.md
       - guide/health.md
       - guide/recovery.md
-      - guide/mount.md
       - guide/disks.md
       - guide/capacity.md
       - guide/conflicts.md
@@ -139,6 +140,7 @@ nav:
           - reference/commands/versions.md
           - reference/commands/watch.md
       - reference/specs.md
+      - reference/glossary.md
       - reference/stacking.md
       - reference/consistency.md
       - reference/volume.md

@@ -90,7 +90,8 @@ def test_top_page_and_metrics_name_the_slow_server(tmp_path, options):
             frame = command("top", "-n", "1", "--interval", "1", str(spec)).stdout
             return f"c ({address}) SLOW" in frame and "has not replied" not in frame and frame
 
-        [example] = [text for _, text in code_blocks("docs/guide/health.md") if text.startswith("$ volgraph top ")]
+        blocks = code_blocks("docs/reference/commands/top.md")
+        [example] = [text for _, text in blocks if text.startswith("$ volgraph top ")]
         assert form_of(wait_until(frame_that_flags_c)) == form_of(example.partition("\n")[2])
         wait_until(lambda: [each["name"] for each in json.loads(fetch(url + "profile.json"))["slow"]] == ["c"])
         found = wait_until(metrics_that_flag_c)

@@ -9,7 +9,7 @@ import pytest
 
 import volgraph
 from tests.support.cases import nightly
-from tests.support.docs import code_blocks
+from tests.support.docs import code_blocks, section
 from tests.support.paths import ROOT
 from volgraph import testing
 from volgraph.cli.pages import by_class
@@ -50,7 +50,7 @@ def test_timeout_table_has_every_timeout_option_with_its_declared_default():
     classes["PathStore"] = PathStore
     declared = {(each.key, name): each.default for name, cls in classes.items() for each in options_of(cls)}
     declared["laggard-timeout", "cluster/afr"] = LAGGARD_SECONDS  # derived, if the option is left out
-    rows = re.findall(r"^\| `(\S+)` \| `(\S+)` \| (\S+)", (GUIDE / "timeouts.md").read_text(), re.MULTILINE)
+    rows = re.findall(r"^\| `(\S+)` \| `(\S+)` \| (\S+)", section("reference/consistency.md", "Timeouts"), re.MULTILINE)
     printed = {(key, name): float(default) for key, name, default in rows}
 
     assert printed == {option: declared[option] for option in printed}

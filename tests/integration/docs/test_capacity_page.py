@@ -1,15 +1,22 @@
 """The ways to grow in docs/guide/capacity.md work as the page says."""
 
+import shutil
+
 import pytest
 
 import volgraph
 from tests.support.docs import section
+from tests.support.paths import ROOT
 from volgraph.translators import Afr, Memory, Unify
 
 
 def test_second_volume_gets_new_files_and_first_keeps_old_ones(reader):
     reader.follow(section("guide/capacity.md", "Add a second volume"))
+    shutil.copy(ROOT / "examples/two_volumes.py", reader.directory)
+    reader.run("echo old >old.txt && volgraph cp old.txt data.vol:/")
+    program = 'from two_volumes import *; print(create("new.txt", b"new"), load("data/old.txt"))'
 
+    assert reader.run(f"python -c '{program}'") == "more/new.txt b'old\\n'\n"
     stored = {brick: [path.name for path in (reader.directory / brick).glob("*.txt")] for brick in "abcdef"}
     assert stored == {brick: ["old.txt" if brick in "abc" else "new.txt"] for brick in "abcdef"}
 

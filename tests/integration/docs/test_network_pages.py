@@ -59,7 +59,8 @@ def test_saved_spec_opens_the_same_volume_as_the_stack(reader: Reader) -> None:
 
 
 def test_server_is_added_and_another_is_removed(reader: Reader) -> None:
-    reader.follow(section("guide/servers.md"), edits="data.vol")
+    reader.follow(section("guide/servers.md"))
+    reader.follow(section("reference/deployments.md", "Without a deployment"), edits="data.vol")
     assert reader.contents("hello", *"abcd") == {"hello\n"}
 
     reader.kill(next(job for job in reader.jobs if "serve data.a.vol" in job.args))
@@ -109,7 +110,7 @@ def test_forced_replica_of_a_pair_prevails_and_its_peer_keeps_its_files_until_ac
 
 @pytest.mark.nightly
 def test_strict_tree_walkthrough_heals_a_leaf_behind_its_site(reader: Reader) -> None:
-    reader.follow(section(TREES, "Create a strict tree") + section(TREES, "Operate a strict tree"))
+    reader.follow(section(TREES, "Create a tree") + section(TREES, "Operate a tree"))
 
     assert reader.contents("hello", *LEAVES) == {"hello\n"}
 

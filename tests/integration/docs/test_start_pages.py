@@ -37,7 +37,7 @@ def test_installation_page_lists_every_extra_for_users():
 def test_glossary_has_only_terms_that_other_pages_for_users_use():
     pages = [*ROOT.glob("docs/guide/*.md"), *ROOT.glob("docs/reference/**/*.md")]
     texts = {page: page.read_text().lower() for page in pages}
-    terms = re.findall(r"(?m)^\| (.+?) \|", texts.pop(ROOT / "docs/guide/concepts.md"))[1:]
+    terms = re.findall(r"(?m)^\| (.+?) \|", texts.pop(ROOT / "docs/reference/glossary.md"))[1:]
     others = "".join(texts.values())
 
     assert terms
@@ -48,4 +48,4 @@ def test_guides_stay_short():
     words = {page.name: len(page.read_text().split()) for page in ROOT.glob("docs/guide/*.md")}
 
     assert {name: count for name, count in words.items() if count > 1500} == {}
-    assert 0 < sum(words.values()) <= 27_000, "move corner cases to the reference"
+    assert 0 < sum(words.values()) <= 21_000, "move corner cases to the reference"

@@ -130,7 +130,7 @@ def test_service_stores_uploads_through_an_outage_and_on_an_added_server(reader,
     reader.run("volgraph serve data.a.vol &")
     wait_until(lambda: (tmp_path / "a/2/2").exists() and reader.contents("2/2", "a") == {"hello\n"}, "the heal")
 
-    edit, accept = section("guide/servers.md", "Add or remove a server").split("**Restart")
+    edit, accept = section("reference/deployments.md", "Without a deployment").split("**Restart")
     reader.follow(edit, edits="data.vol")
     os.killpg(service.pid, signal.SIGTERM)
     service.stdout.read()
