@@ -75,14 +75,14 @@ from .report import (
 )
 from .subtrees import Subtrees
 
-ROUNDS_MAX = 100
-"""The limit on rounds, after which the rest stays pending. Healing one mirror can create work for another."""
 log = get_logger()
 
-MIRROR_KEYS = "trusted.afr.", "trusted.glusterfs.volume-id"
-"""The prefixes of the xattrs that a mirror or GlusterFS stores on the root of a replica."""
+ROUNDS_MAX = 100
+"""The limit on rounds, after which the rest stays pending. Healing one mirror can create work for another."""
 PASSES_MAX = 3
 """The limit on passes over the servers of a tree. A pass is repeated only if the last one healed something."""
+MIRROR_KEYS = "trusted.afr.", "trusted.glusterfs.volume-id"
+"""The prefixes of the xattrs that a mirror or GlusterFS stores on the root of a replica."""
 
 type Scope = Mapping[Gfid, bytes] | None
 """See `HealRequest.scope`."""

@@ -7,12 +7,16 @@ The other modules support the commands:
     parser       argument parsers with one-line errors
     common       the event loop, shared arguments, opening specs, output and hints
     heal_output  text, JSON and progress output of `heal`
+    heal_wait    `heal --until-healthy`
     init_files   the files that `init` writes, and the steps that start their servers
     init_format  formatting the bricks of a spec
+    init_import  reconstructing a lost spec from its bricks
     init_local   the checks of `init` on local directories
     init_specs   the specs that `init` writes
     new_program  templates for `new --program`
     pages        descriptions and reference pages of translator types
+    stored_mode  which mirrors their bricks keep from being strict
+    tolerance    which failures a stack outlives
 """
 
 from typing import NamedTuple

@@ -50,7 +50,7 @@ from volgraph.graph.status import Remedy, SpecWords
 from volgraph.graph.status.diagnosis import blank_clusters
 from volgraph.graph.status.text import UNNAMED, hints, other_notes, remedies_of, with_remedies
 from volgraph.volspec import Spec, SpecError, load, parse
-from volgraph.volspec.errors import printable
+from volgraph.volspec.problem import printable
 from volgraph.volspec.reading import SCHEME, in_cluster, not_found, partition_spec, spec_text
 from volgraph.volspec.source import FILE_SIZE_MAX
 lazy from volgraph.translators.cluster.afr import HealReport
@@ -242,6 +242,14 @@ def full_path(text: str) -> VolumePath:
     return found
 
 
+def whole_volume(command: str, text: str) -> VolumePath:
+    """Parse a spec, and return the root of its volume. Raise `UsageError` for a path, which would be ignored."""
+    where = path_or_root(text)
+    if where.path != "/":
+        raise UsageError(f"{command} cannot be limited to a path", "name the spec without a path")
+    return where
+
+
 def require_spec_first(command: str, spec: str, other: str) -> None:
     """Raise `UsageError` for swapped arguments, as in `eject b photos.vol`."""
     names_volume = spec.startswith(SCHEME) or os.path.isfile(partition_spec(spec)[0]) or os.path.isfile(spec)
@@ -288,6 +296,7 @@ def add_subtree_argument(parser: argparse.ArgumentParser) -> None:
 
 
 def add_spec_options(parser: argparse.ArgumentParser, *, waits: bool = True) -> None:
+    parser.set_defaults(wait=WAIT_SECONDS, patient=False)
     group = parser.add_argument_group("spec options")
     group.add_argument(
         "--set",
@@ -307,7 +316,6 @@ def add_spec_options(parser: argparse.ArgumentParser, *, waits: bool = True) -> 
             "--wait",
             type=seconds,
             action=WaitAction,
-            default=WAIT_SECONDS,
             metavar="SECONDS",
             help=f"how long to wait for bricks and servers (default {WAIT_SECONDS:g}); if given, also wait for"
             " servers that have not started yet",
@@ -339,6 +347,11 @@ def spec_options_of(args: argparse.Namespace) -> list[str]:
     words += [word for plugin in args.plugin for word in ("--plugin", plugin)]
     words += [] if args.dialect == "modern" else ["--dialect", args.dialect]
     return words + ([] if args.top is None else ["--top", args.top])
+
+
+def words_of(args: argparse.Namespace, spec: str) -> SpecWords:
+    """Return how a suggested command names a spec, with the options of this one."""
+    return SpecWords(spec, spec_options_of(args))
 
 
 def byte_rate(text: str) -> float:
@@ -391,12 +404,10 @@ def moment(text: str) -> float:
 
 
 def params(args: argparse.Namespace) -> dict[str, str]:
-    """Return the values given with --set, by name."""
+    """Return the values given with --set, by name. An error quotes none of them, since it may be a password."""
     pairs = [text.partition("=") for text in args.params]
-    for name, equals, value in pairs:
-        if not name or not equals:
-            shown = re.sub(r"(\W).+", r"\1...", name + equals + value, flags=re.DOTALL)  # the rest may be a password
-            raise UsageError(f"invalid parameter: --set {shown}", "write NAME=VALUE")
+    if not all(name and equals for name, equals, _ in pairs):
+        raise UsageError("invalid parameter: a --set has no NAME= before its value", "write NAME=VALUE")
     return {name: value for name, _, value in pairs}
 
 
@@ -415,17 +426,11 @@ def plugins(args: argparse.Namespace) -> dict[str, type[Translator]]:
     return found
 
 
-def patient(args: argparse.Namespace) -> bool:
-    """Return whether --wait was given."""
-    return getattr(args, "patient", False)
-
-
 async def read(args: argparse.Namespace, spec: str) -> Spec:
     """Load a spec from a file, or fetch it from a server."""
     if spec.startswith(SCHEME):
-        wait = getattr(args, "wait", WAIT_SECONDS)
-        fetch = fetch_with_retry if patient(args) else fetched
-        return await fetch(spec, wait, params(args), plugins(args), args.dialect)
+        fetch = fetch_with_retry if args.patient else fetched
+        return await fetch(spec, args.wait, params(args), plugins(args), args.dialect)
     return load(spec, params=params(args), dialect=args.dialect)
 
 
@@ -433,8 +438,8 @@ async def linked(args: argparse.Namespace, spec: str, serve: bool = False) -> Gr
     """Return a spec's graph, not started. Unless `serve`, it binds no port and its top is the exported volume."""
     source = await read(args, spec) if spec.startswith(SCHEME) else await _file_or_running_spec(spec)
     graph = graph_of(source, args.top, params(args), plugins(args), args.dialect, serve=serve)
-    graph.options.wait_for_servers, graph.options.spec_options = patient(args), spec_options_of(args)
-    args.opened = SpecWords(spec, spec_options_of(args))  # for the hints of an error that ends the command
+    graph.options.wait_for_servers, graph.options.spec_options = args.patient, spec_options_of(args)
+    args.opened = words_of(args, spec)  # for the hints of an error that ends the command
     return graph
 
 
@@ -515,6 +520,14 @@ def name_of(name: str, literal: bool = False) -> str:
     return quoted(name) if sys.stdout.isatty() and not literal else name
 
 
+def when(seconds: int) -> str:
+    """Format a timestamp as local time."""
+    try:
+        return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(seconds))
+    except OverflowError, ValueError, OSError:  # a server may send any number
+        return f"@{seconds}"
+
+
 def describe(error: OSError) -> str:
     """Format an error as one line: `mirror.vol:/a: No such file or directory`."""
     text = error.strerror or str(error) or type(error).__name__
@@ -537,6 +550,16 @@ def complain(error: OSError, spec: SpecWords = UNNAMED) -> None:
 def report(fact: str, remedies: Iterable[Remedy] = ()) -> None:
     """Print an error or a warning to stderr, followed by one hint per line."""
     print(f"volgraph: {printable(fact)}", *hints(remedies), sep="\n", file=sys.stderr)
+
+
+@contextmanager
+def if_interrupted(state: str, *remedies: Remedy) -> Iterator[None]:
+    """If a signal stops the block, print the state in which it leaves the volume, and how to resume."""
+    try:
+        yield
+    except anyio.get_cancelled_exc_class():
+        report(f"interrupted: {state}" if state else "interrupted", remedies)
+        raise
 
 
 def watched() -> bool:

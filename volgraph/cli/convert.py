@@ -4,14 +4,12 @@ import argparse
 from functools import partial
 from typing import Any
 
-import anyio
-
 from volgraph.graph.status import Remedy
 from volgraph.translators.cluster.afr import Afr, mirrors_of_bricks
-from volgraph.volspec.errors import printable
+from volgraph.volspec.problem import printable
 
 from ..conversion import convert_mirror
-from .common import UsageError, add_command, add_spec_options, linked, report, run
+from .common import UsageError, add_command, add_spec_options, if_interrupted, linked, report, run
 from .heal import progress_shown
 
 NO_SEPARATE_USE = "note: this ends any separate use of a brick; change files only through the volume"
@@ -47,11 +45,8 @@ async def convert_mirrors(args: argparse.Namespace, is_blank: bool = False) -> l
     converted = []
     for mirror in mirrors:
         watch = partial(progress_shown, title=f"{mirror.name}: comparing replicas")
-        try:
+        with if_interrupted(f"{mirror.name} may be partly converted", Remedy("run the command again")):
             changed = await convert_mirror(link, mirror, args.wait, watch, is_blank)
-        except anyio.get_cancelled_exc_class():
-            report(f"interrupted: {mirror.name} may be partly converted", [Remedy("run the command again")])
-            raise
         mode = "the strict protocol" if mirror.is_strict else "the blame rules"
         print(printable(f"{mirror.name} {'now' if changed else 'already'} follows {mode}"))
         if changed:

@@ -20,16 +20,16 @@ from volgraph.graph.admin import Healable, find_all
 from volgraph.graph.graph import written_nodes
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.status import Remedy
-from volgraph.graph.status.text import with_remedies
+from volgraph.graph.status.text import counted, with_remedies
 from volgraph.translators.storage.strict.mode import ModeUser
-from volgraph.volspec.reading import YAML_SUFFIXES
+from volgraph.volspec.spec import YAML_SUFFIXES
 lazy from volgraph.translators.cluster.distribute import link_file_target
 
 from ..admin.membership import children_of_mirrors
 from ..copy import Copy, LocalTree, Tree
 from ..copy.copy import CopyCount, InsideBrick, Written
 from ..copy.trees import Identity, VolumeReader, VolumeTree, bytes_in, identity_of
-from ..text import SpecWords, human
+from ..text import human
 from ..vfs.bricks import bricks_of
 from ..vfs.file_ops import READ
 from ..volume import Volume
@@ -49,7 +49,6 @@ from .common import (
     progress,
     report,
     run,
-    spec_options_of,
     suggest_similar_path,
     volumes,
     warn_if_new,
@@ -57,6 +56,7 @@ from .common import (
     with_colon,
     with_divider,
     with_slash,
+    words_of,
 )
 from .files import DOTS, is_directory, last_name, warn_of_backslash
 
@@ -211,7 +211,7 @@ def _summary(counts: Sequence[CopyCount], seconds: float) -> str:
     files = sum(each.files + each.links + each.symlinks + each.specials for each in counts)
     directories, failed = sum(each.directories for each in counts), sum(each.failed for each in counts)
     size = sum(each.bytes for each in counts)
-    what = f"{files:,} file{'s' * (files != 1)}"
+    what = counted(files, "file")
     if directories:
         what += f" and {directories:,} director{'y' if directories == 1 else 'ies'}"
     speed = f" ({human(int(size / seconds))}/s)" if seconds >= 1 else ""
@@ -244,7 +244,7 @@ def _brick_path_hint(args: argparse.Namespace, graph: Graph, source: str, spec: 
         inside = os.path.relpath(path, os.path.realpath(directory))
         if inside != "." and inside.split("/")[0] not in ("..", ".glusterfs"):
             words = ["--copy", copy, "-r"] if os.path.isdir(path) else ["--copy", copy]
-            command = SpecWords(spec, spec_options_of(args)).command("cp", *words, path=f"/{inside}")
+            command = words_of(args, spec).command("cp", *words, path=f"/{inside}")
             return f"; to get what {copy} has there: {command} NEW_NAME"
     return ""
 

@@ -6,12 +6,11 @@ from typing import Any
 
 from volgraph.graph.status import SPEC, Remedy
 from volgraph.graph.status.text import hints
-from volgraph.volspec.errors import printable
+from volgraph.volspec.problem import printable
 
 from ..admin import admin_of, without_self_heal
 from ..opening import entered
-from ..text import SpecWords
-from .common import add_command, add_spec_options, linked, require_spec_first, run, spec_options_of
+from .common import add_command, add_spec_options, linked, require_spec_first, run, words_of
 
 
 def register(commands: Any) -> None:
@@ -48,5 +47,5 @@ async def eject(args: argparse.Namespace) -> int:
         )
     else:
         remedies.append(Remedy("unplug it before the next command, which uses the disk again if it is still mounted"))
-    print(printable(f"{args.copy} is ejected"), *hints(remedies, SpecWords(args.spec, spec_options_of(args))), sep="\n")
+    print(printable(f"{args.copy} is ejected"), *hints(remedies, words_of(args, args.spec)), sep="\n")
     return 0

@@ -8,14 +8,12 @@ import stat as mode_bits
 import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from time import localtime, strftime
 from typing import Any
 
 from volgraph.graph import ROOT_GFID, host
 from volgraph.graph.status import Remedy
 from volgraph.graph.status.text import with_remedies
 
-from ..text import SpecWords
 from ..vfs.dirs import DirEntry, stat_result
 from ..vfs.file import IO_BYTES_MAX
 from ..volume import Volume, refuse_link_onto_its_file
@@ -34,12 +32,13 @@ from .common import (
     path_or_root,
     report,
     run,
-    spec_options_of,
     strokes,
     suggest_mkdir,
     suggest_similar_path,
     volumes,
     warn_if_new,
+    when,
+    words_of,
 )
 
 type Work = Callable[[argparse.Namespace, Volume, VolumePath], Awaitable[None]]
@@ -68,11 +67,7 @@ def register(commands: Any) -> None:
     add("tree", tree, root=True)
     add("cat", cat)
     add("stat", stat, root=True)
-    add(
-        "mkdir",
-        mkdir,
-        ("-p", "create missing parents, and accept an existing directory"),
-    )
+    add("mkdir", mkdir, ("-p", "create missing parents, and accept an existing directory"))
     add(
         "rm",
         rm,
@@ -103,7 +98,7 @@ async def at_each(args: argparse.Namespace, parse: Callable[[str], VolumePath], 
                 if error.filename is None:  # not from the volume: stdout is closed, or its disk is full
                     raise
                 await suggest_similar_path(volume, where, error)
-                complain(error, SpecWords(where.spec, spec_options_of(args)))
+                complain(error, words_of(args, where.spec))
                 status = 1
     return status
 
@@ -120,17 +115,17 @@ async def ls(args: argparse.Namespace, volume: Volume, where: VolumePath) -> Non
         if len(args.places) > 1:
             print(f"{name_of(str(where))}:")
         if not listed and not broken_off:
-            await warn_if_empty_replica(volume, where)
+            await warn_if_empty_replica(args, volume, where)
     for name, each in sorted(listed):
         print(await _long(volume, where.join(name), name, each, args.N) if args.l else name_of(name, args.N))
     if broken_off:
         raise broken_off
 
 
-async def warn_if_empty_replica(volume: Volume, where: VolumePath) -> None:
+async def warn_if_empty_replica(args: argparse.Namespace, volume: Volume, where: VolumePath) -> None:
     """Print advice when the root is empty, since the mirror may have one empty replica and one full one."""
     if (await volume.stat(where)).st_ino == ROOT_GFID.ino:
-        for problem in map(SpecWords(where.spec).resolve_problem, await volume.admin.needs_decision()):
+        for problem in map(words_of(args, where.spec).resolve_problem, await volume.admin.needs_decision()):
             report(f"{where.spec}: {problem.message}", problem.remedies)
 
 
@@ -154,7 +149,7 @@ async def tree(args: argparse.Namespace, volume: Volume, where: VolumePath) -> N
     counts = [0, 0]
     todo, broken_off = await _branches(volume, where.path, "")
     if not todo and not broken_off:
-        await warn_if_empty_replica(volume, where)
+        await warn_if_empty_replica(args, volume, where)
     print(name_of(str(where)))
     while todo:
         lead, last, entry = todo.pop()
@@ -221,14 +216,6 @@ async def stat(args: argparse.Namespace, volume: Volume, where: VolumePath) -> N
     for name, ns in (("access", st.st_atime_ns), ("modify", st.st_mtime_ns), ("change", st.st_ctime_ns)):
         seconds, part = divmod(ns, 10**9)
         print(f"  {name} {when(seconds)}.{part:09d}")
-
-
-def when(seconds: int) -> str:
-    """Format a timestamp as local time."""
-    try:
-        return strftime("%Y-%m-%d %H:%M:%S", localtime(seconds))
-    except OverflowError, ValueError, OSError:  # a server may send any number
-        return f"@{seconds}"
 
 
 # --- mkdir, rm, mv ----------------------------------------------------------------------------------------------------

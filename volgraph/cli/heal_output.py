@@ -21,18 +21,17 @@ from volgraph.graph import host
 from volgraph.graph.healing import Conflict, HealCode, HealItem, HealProgress, HealReport, NameChange, Version
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, one_line
 from volgraph.graph.status.diagnosis import remedies_in
-from volgraph.graph.status.text import duration, hint, hints
+from volgraph.graph.status.text import counted, duration, hint, hints
 from volgraph.graph.status.tree import NodeStatus, nodes_of
 from volgraph.graph.types import NAME_BYTES_MAX
-from volgraph.volspec.errors import printable
+from volgraph.volspec.problem import printable
 lazy from volgraph.graph.admin import Finding
 lazy from volgraph.translators.common.cluster import cut, split_extension
 
 from ..admin.health import offline, with_spec
 from ..text import SpecWords, human
 from ..vfs.expiry import describe_leftovers
-from .common import DirectoryCounts
-from .files import when
+from .common import DirectoryCounts, when
 
 
 def lines_of(
@@ -310,7 +309,7 @@ def _group_paths(group: Sequence[ConflictAt], spec: SpecWords, limit: float) -> 
 
 
 def _about(version: Version) -> str:
-    size = f"{version.size:,} byte{'' if version.size == 1 else 's'}" if version.kind == "file" else version.kind
+    size = counted(version.size, "byte") if version.kind == "file" else version.kind
     return f"{size}  {when(version.mtime_ns // 10**9)}"
 
 

@@ -14,17 +14,17 @@ import anyio
 
 from volgraph.graph import host
 from volgraph.graph.healing import HealReport
-from volgraph.graph.status import Code, Impact, Problem, SpecWords, remedies_of
+from volgraph.graph.status import Code, Impact, Problem, remedies_of
 from volgraph.graph.status.text import lines
 from volgraph.graph.status.tree import NodeStatus, below_filters, nodes_of, with_served
-from volgraph.volspec.errors import printable
+from volgraph.volspec.problem import printable
 from volgraph.volspec.reading import SCHEME
 
 from ..admin import admin_of, without_self_heal
 from ..admin.dry_run import as_dry_run
 from ..admin.health import Health, judge
 from ..opening import entered
-from .common import describe, linked, report, run, spec_options_of
+from .common import describe, linked, report, run, words_of
 
 POLL_SECONDS = 1.1
 """The pause between checks. It exceeds the second for which a server caches its status."""
@@ -59,7 +59,7 @@ class HealthWait:
     """One run of the command."""
 
     def __init__(self, args: argparse.Namespace, spec: str) -> None:
-        self._args, self._spec = args, SpecWords(spec, spec_options_of(args))
+        self._args, self._spec = args, words_of(args, spec)
         self._timeout: float = args.until_healthy
         self._connect_seconds = min(args.wait, self._timeout / 3)  # leaves time to report which server is silent
         self._outstanding: Sequence[Problem] = [self._problem("the first check has not finished")]

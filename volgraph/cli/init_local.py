@@ -7,14 +7,8 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 
-from volgraph.graph import (
-    NULL_GFID,
-    Iatt,
-    host,
-)
-from volgraph.graph.admin import (
-    STATE_DIRECTORY,
-)
+from volgraph.graph import NULL_GFID, Iatt, host
+from volgraph.graph.admin import STATE_DIRECTORY
 from volgraph.graph.helpers import NO_FILES
 from volgraph.graph.logs import get_logger, ignoring
 from volgraph.graph.runtime.mounts import mount_point_of, types_by_mount_point
@@ -25,13 +19,8 @@ from volgraph.translators.cluster.access import ACL_KEYS, Access
 from volgraph.translators.cluster.merge import require_mergeable
 from volgraph.translators.common.mountpoints import NO_TABLE, may_create, missing_by_fstab
 
-from .common import (
-    at_work,
-    report,
-)
-from .init_specs import (
-    Member,
-)
+from .common import at_work, report
+from .init_specs import Member
 
 log = get_logger()
 
@@ -227,10 +216,8 @@ def check_file_systems(replicas: Sequence[str]) -> None:
         free = (space.f_bavail if host.geteuid() else space.f_bfree) * space.f_frsize
         if space.f_blocks and needed > free:
             error = no_space(names, needed, free)
-            if (
-                types_by_mount_point(Disk().mounts()).get(host.fsencode(mount_point_of(Disk(), place)))
-                not in COMPRESSING
-            ):
+            file_system = types_by_mount_point(Disk().mounts()).get(host.fsencode(mount_point_of(Disk(), place)))
+            if file_system not in COMPRESSING:
                 raise error
             report(f"warning: unless the files compress, there is {error.strerror}")
         if len(sharing) > 1:

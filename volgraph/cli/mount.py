@@ -21,6 +21,7 @@ from .common import (
     seconds,
     spec_options_of,
     warn_if_new,
+    words_of,
 )
 from .keep import add_http_option, http_address
 from .parser import close_to
@@ -31,7 +32,6 @@ lazy from ..daemon.reloads import accepting_reloads, reloads_on_hangup
 lazy from ..fuse.mount import in_background, mounted
 lazy from ..fuse.mountpoint import usable
 lazy from ..opening import SCHEME, made_reloadable, volume_on
-lazy from ..text import SpecWords
 
 # --- -o: options in the syntax of mount(8), such as ro,cache=5 --------------------------------------------------------
 # Options accumulate over repeated `-o`, and the later of two opposites wins. An unknown option is refused, because a
@@ -140,7 +140,7 @@ async def mount(args: argparse.Namespace, ready: Callable[[], None]) -> int:
     source = args.spec if args.spec.startswith(SCHEME) else os.path.abspath(args.spec)
     usable(graph, args.directory, source)  # fail early, not after waiting for the volume
     how = {"cache": args.cache, "read_only": args.read_only, "allow_other": args.allow_other, "flags": args.flags}
-    plan = Plan(SpecWords(args.spec, spec_options_of(args)), args.wait, http=args.http)
+    plan = Plan(words_of(args, args.spec), args.wait, http=args.http)
     bricks = BrickLog(plan.spec, shared=args.allow_other)
     is_service = args.background or reloads_on_hangup()  # without a terminal, nobody would see it crash
     with ExitStack() as last:

@@ -1,18 +1,15 @@
 """drain and balance: migrate files between the disks of a `cluster/unify` while it is in use."""
 
 import argparse
-import sys
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from itertools import groupby
 from typing import Any
 
-import anyio
-
 from volgraph.graph.status import SPEC, Remedy, hint
-from volgraph.graph.status.text import duration
-from volgraph.volspec.errors import printable
+from volgraph.graph.status.text import counted, duration
+from volgraph.volspec.problem import printable
 lazy from volgraph.graph.admin import MigrationReport
 
 from ..admin import Admin, admin_of, without_self_heal
@@ -22,11 +19,12 @@ from .common import (
     add_command,
     add_spec_options,
     at_work,
+    if_interrupted,
     linked,
-    path_or_root,
     require_spec_first,
     run,
-    spec_options_of,
+    whole_volume,
+    words_of,
 )
 from .heal_output import Speed, hint_lines
 
@@ -63,18 +61,18 @@ def register(commands: Any) -> None:
 
 async def drain_command(args: argparse.Namespace) -> int:
     require_spec_first("drain", args.spec, args.child)
-    spec = SpecWords(args.spec, spec_options_of(args))
-    resume = Remedy("to resume", ("volgraph", "drain", SPEC, args.child))
-    async with _opened(args) as admin:
+    spec = words_of(args, whole_volume("drain", args.spec).spec)
+    resume = spec.resolve(Remedy.run("to resume", "drain", args.child))
+    async with _opened(args, spec.name) as admin:
         if args.undo:
             await admin.undo_drain(args.child)
             print(printable(f"{args.child} gets new files again"))
             return 0
-        with _on_interrupt(resume, spec), _progress(f"{args.spec}: draining {args.child}", has_end=True) as step:
+        with if_interrupted("", resume), _progress(f"{args.spec}: draining {args.child}", has_end=True) as step:
             moved = await admin.drain(args.child, step)
     _print(moved, spec)
     if moved.left:
-        print(printable(f"{args.child} is not empty"), hint(resume, spec), sep="\n")
+        print(printable(f"{args.child} is not empty"), hint(resume), sep="\n")
         return 1
     print(printable(f"{args.child} is empty"))
     print(hint(Remedy(f"remove {args.child} from {SPEC}"), spec))
@@ -83,10 +81,10 @@ async def drain_command(args: argparse.Namespace) -> int:
 
 
 async def balance_command(args: argparse.Namespace) -> int:
-    spec = SpecWords(args.spec, spec_options_of(args))
-    resume = Remedy("to resume", ("volgraph", "balance", SPEC))
-    async with _opened(args) as admin:
-        with _on_interrupt(resume, spec), _progress(f"{args.spec}: balancing", has_end=False) as step:
+    spec = words_of(args, whole_volume("balance", args.spec).spec)
+    resume = spec.resolve(Remedy.run("to resume", "balance"))
+    async with _opened(args, spec.name) as admin:
+        with if_interrupted("", resume), _progress(f"{args.spec}: balancing", has_end=False) as step:
             moved = await admin.balance(step, args.fewer_copies)
     _print(moved, spec)
     if moved.more_copies:
@@ -99,14 +97,13 @@ async def balance_command(args: argparse.Namespace) -> int:
 
 
 @asynccontextmanager
-async def _opened(args: argparse.Namespace) -> AsyncIterator[Admin]:
-    spec = path_or_root(args.spec).spec
+async def _opened(args: argparse.Namespace, spec: str) -> AsyncIterator[Admin]:
     async with started(without_self_heal(await linked(args, spec)), args.wait, brief=True) as graph:
         yield admin_of(graph)
 
 
 def _print(moved: MigrationReport, spec: SpecWords) -> None:
-    print(f"moved {moved.files:,} file{'' if moved.files == 1 else 's'}, {human(moved.bytes)}")
+    print(f"moved {counted(moved.files, 'file')}, {human(moved.bytes)}")
     for why, group in groupby(sorted(moved.left, key=lambda each: each.why), key=lambda each: each.why):
         files = list(group)
         for each in files[:SHOWN]:
@@ -115,16 +112,6 @@ def _print(moved: MigrationReport, spec: SpecWords) -> None:
             print(printable(f"{'stay':11}  {len(files) - SHOWN:,} more  ({why})"))
         for line in hint_lines((remedy for each in files for remedy in each.remedies), spec):
             print(line)
-
-
-@contextmanager
-def _on_interrupt(resume: Remedy, spec: SpecWords) -> Iterator[None]:
-    """If the work is interrupted, print the command that resumes it."""
-    try:
-        yield
-    except anyio.get_cancelled_exc_class():
-        print("volgraph: interrupted", hint(resume, spec), sep="\n", file=sys.stderr)
-        raise
 
 
 @contextmanager

@@ -19,7 +19,7 @@ from volgraph.graph.following import RestoreOutcome, RestorePoint, RestoreProgre
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.status import SPEC, Remedy, SpecWords, remedies_of, with_remedies
 from volgraph.graph.status.text import hints, human
-from volgraph.volspec.errors import printable
+from volgraph.volspec.problem import printable
 
 from ..admin.offsite import extract, extraction_points, points_as_json, restore_as_json
 from ..volume import Volume
@@ -32,10 +32,9 @@ from .common import (
     moment,
     opened,
     path_or_root,
-    patient,
     run,
-    spec_options_of,
     table,
+    words_of,
 )
 
 log = get_logger()
@@ -114,7 +113,7 @@ async def restore(args: argparse.Namespace) -> int:
         args.to = posixpath.normpath("/" + args.to.removeprefix(f"{where.spec}:").lstrip("/"))
     if args.out is not None:
         args.out = os.path.realpath(os.path.expanduser(args.out))
-    spec = SpecWords(where.spec, spec_options_of(args))
+    spec = words_of(args, where.spec)
     action = _list if args.list else _check if args.check else _extract if args.out else _restore
     return await action(args, where.spec, path, spec)
 
@@ -206,7 +205,7 @@ async def _extract_with_retry(
     args: argparse.Namespace, name: str, path: str, progress: RestoreProgress
 ) -> RestoreReport:
     """With --wait, retry for that time while the target is offline."""
-    deadline = anyio.current_time() + (args.wait if patient(args) else 0)
+    deadline = anyio.current_time() + (args.wait if args.patient else 0)
     while True:
         graph = await linked(args, name)
         try:

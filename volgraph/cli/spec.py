@@ -15,7 +15,7 @@ from volgraph.graph.linking.redaction import secret_options
 from volgraph.graph.linking.secret_files import all_secrets
 from volgraph.graph.options import nearest
 from volgraph.graph.status import Remedy, one_line
-from volgraph.graph.status.text import advice, remedies_of
+from volgraph.graph.status.text import advice, counted, remedies_of
 from volgraph.volspec import Spec, SpecError
 
 from ..vfs.bricks import bricks_of, overlaps
@@ -98,8 +98,7 @@ async def check(args: argparse.Namespace) -> int:
             continue
         if bricks_of(graph) and not host.IS_LINUX:
             print(f"{spec}: warning: its local bricks require Linux; check their directories there", file=sys.stderr)
-        count = len(written_nodes(graph.top))
-        print(f"{spec}: ok, {count} volume{'' if count == 1 else 's'}, top {graph.top.name}")
+        print(f"{spec}: ok, {counted(len(written_nodes(graph.top)), 'volume')}, top {graph.top.name}")
     for spec, graph in graphs.items():
         others = [other for other in graphs.values() if other is not graph]
         for warning in nesting_warnings(graph, others, spec):

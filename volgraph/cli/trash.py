@@ -4,7 +4,6 @@ import argparse
 import errno
 import json
 import sys
-import time
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
@@ -16,8 +15,8 @@ from volgraph.graph import host
 from volgraph.graph.admin import Extractable, find_all
 from volgraph.graph.logs import get_logger, log_ignored
 from volgraph.graph.status import SPEC, Remedy, remedies_of, with_remedies
-from volgraph.graph.status.text import hints
-from volgraph.volspec.errors import printable
+from volgraph.graph.status.text import counted, hints
+from volgraph.volspec.problem import printable
 
 from ..opening import volume_on
 from ..text import SpecWords, human, quoted
@@ -37,8 +36,9 @@ from .common import (
     path_or_root,
     report,
     run,
-    spec_options_of,
     table,
+    when,
+    words_of,
 )
 from .restore import location_text
 
@@ -48,7 +48,6 @@ SEARCH_SECONDS = 5.0
 """The time that a failed restore may spend on asking an off-site copy, for a hint."""
 FLAGS_OF = {"list": ("as_of", "user"), "restore": ("as_of", "to", "user"), "empty": ("older_than",)}
 """The options that each action takes, besides --format."""
-TIME_FORMAT = "%Y-%m-%d %H:%M:%S"
 
 
 def register(commands: Any) -> None:
@@ -102,7 +101,7 @@ async def trash(args: argparse.Namespace) -> int:
         raise UsageError("PATH is empty", "write / for the whole volume")
     if args.action == "restore" and args.path is None and where.spec == args.spec and args.as_of is None:
         raise UsageError("trash restore needs a PATH or --as-of", "write / to restore everything that is missing")
-    path, spec = args.path or where.path, SpecWords(where.spec, spec_options_of(args))
+    path, spec = args.path or where.path, words_of(args, where.spec)
     graph = one_volume(await linked(args, where.spec), where.spec)
     copies = [node.name for node in find_all(graph.nodes, Extractable)]  # another process may be running these nodes
     async with volume_on(graph, args.wait, where.spec, brief=True) as volume:
@@ -192,11 +191,11 @@ def _print(args: argparse.Namespace, items: Sequence[TrashItem], state: str) -> 
 
 
 def _count(items: Sequence[TrashItem]) -> str:
-    return f"{len(items):,} item{'' if len(items) == 1 else 's'}"
+    return counted(len(items), "item")
 
 
 def _row(item: TrashItem) -> list[str]:
-    when = time.strftime(TIME_FORMAT, time.localtime(item.time))
+    time = when(int(item.time))
     if item.is_dir:
-        return [when, "-", name_of(item.path + "/")]
-    return [when, "link" if item.is_link else human(item.size), name_of(item.path)]
+        return [time, "-", name_of(item.path + "/")]
+    return [time, "link" if item.is_link else human(item.size), name_of(item.path)]

@@ -15,7 +15,8 @@ from volgraph.graph.admin import Finding
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.healing import HealItem
 from volgraph.graph.status import SPEC, Remedy
-from volgraph.volspec.errors import printable
+from volgraph.graph.status.text import counted
+from volgraph.volspec.problem import printable
 lazy from volgraph.translators.common.cluster import (
     DATABASE_LOGS,
     database_of,
@@ -28,7 +29,6 @@ lazy from volgraph.translators.common.cluster import (
     without_tag,
 )
 
-from ..text import SpecWords
 from ..vfs.dirs import stat_result
 from ..volume import Volume
 from .common import (
@@ -41,15 +41,11 @@ from .common import (
     operations_shown,
     path_or_root,
     run,
-    spec_options_of,
     suggesting_similar_path,
+    when,
+    words_of,
 )
-from .files import when
-from .heal_output import (
-    found_lines,
-    print_hints,
-    unused_local_path,
-)
+from .heal_output import found_lines, print_hints, unused_local_path
 
 WITHOUT_FILE = "without a file and perhaps the only copy"
 
@@ -88,7 +84,7 @@ async def versions(args: argparse.Namespace) -> int:
         directory = next((path for path, st in found if stat.S_ISDIR(st.st_mode)), "")
         own_name = directory and await _free_name_for(volume, directory)
         strays = [each for each in await volume.admin.check(where.path, change=False) if each.kind == "stray"]
-    words = SpecWords(where.spec, spec_options_of(args))
+    words = words_of(args, where.spec)
     print(f"{len(found):,} {'discarded' if args.discard else 'kept'}")
     if found and not args.discard:
         print_hints(words, *_advice(found, risks.values(), file, own_name, where))
@@ -100,7 +96,7 @@ async def versions(args: argparse.Namespace) -> int:
 async def _list_or_discard(volume: Volume, path: str, st: os.stat_result, risk: Risk | None, discard: bool) -> None:
     """Print the line for one conflict copy, and remove it if `discard` is set."""
     is_directory = stat.S_ISDIR(st.st_mode)
-    size = "directory" if is_directory else f"{st.st_size:,} byte{'' if st.st_size == 1 else 's'}"
+    size = "directory" if is_directory else counted(st.st_size, "byte")
     if discard:
         if risk and risk.of_many == WITHOUT_FILE:
             print(printable(f"{'discarding':11}  {name_of(path)}  {risk.of_one}"), flush=True)

@@ -41,6 +41,7 @@ from volgraph.graph.healing import Conflict, HealItem, HealReport
 from volgraph.graph.host import IS_WINDOWS, fsdecode
 from volgraph.graph.logs import best_effort, get_logger, visible
 from volgraph.graph.status import SPEC, Problem, Remedy, SpecWords, hint, one_line
+from volgraph.graph.status.text import counted
 from volgraph.graph.walk import WalkBudget, fill_heal_paths
 
 from ..admin.health import LIST_CONFLICT_COPIES, LIST_CONFLICTS, conflict_copies_notice
@@ -478,7 +479,7 @@ class HealReporter:
             self._log_group(mirror, ", ".join(each), few, 0)
         self._log_group(mirror, ", ".join(copies), most, unlisted)
         for copy, count in sorted(Counter(each.copy for item in items for each in item.removed).items()):
-            what = f"{count:,} name{'' if count == 1 else 's'}"
+            what = counted(count, "name")
             text = f"{mirror} has removed {what} on {copy} that the volume had removed"
             log_event(logging.INFO, text, "removed", mirror=mirror, copy=copy, count=str(count))
 
@@ -486,7 +487,7 @@ class HealReporter:
         """Log one `healed` event. Objects without a path are only counted; most have been deleted since."""
         names = list(dict.fromkeys(path_of(item) for item in items if item.path is not None))[:NAMED]
         count = len({item.gfid for item in items}) + unlisted
-        what = ", ".join(names) or f"{count:,} object{'' if count == 1 else 's'}"
+        what = ", ".join(names) or counted(count, "object")
         more = f" and {count - len(names):,} more" if names and count > len(names) else ""
         text = f"{mirror} has healed {what}{more}{f' on {copies}' if copies else ''}"
         facts = {"copies": copies, "count": str(count), "paths": "\n".join(map(visible, names))}

@@ -1,7 +1,7 @@
 """The daemon's work while another process, such as a mount, owns the bricks and heals them.
 
 A standby polls the owner's status, as `volgraph status` does, and derives the events from its changes. That works with
-an owner of any kind and version, but misses whatever begins and ends between two polls.
+an owner of any kind, but misses whatever begins and ends between two polls.
 """
 
 import errno

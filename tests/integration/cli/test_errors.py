@@ -238,9 +238,7 @@ def test_unparsable_spec_exits_1_with_short_diagnostic(command: str, run: Runner
 def test_invalid_option_exits_2_with_one_line(command: str, run: Runner) -> None:
     for more, expected in (
         (("--no-such-option",), "--no-such-option"),
-        (("--set", "dir"), "--set dir\nhint: write NAME=VALUE"),
-        (("--set", "=x"), "--set =...\nhint: write NAME=VALUE"),
-        (("--set", "pw:secret"), "--set pw:...\nhint: write NAME=VALUE"),
+        (("--set", "dir"), "a --set has no NAME= before its value\nhint: write NAME=VALUE"),
         (("--plugin", "nowhere:Nothing"), "cannot load nowhere:Nothing"),
         (("--dialect", "2"), "--dialect"),
         (("--bad\nname",), "--bad?name"),

@@ -19,8 +19,7 @@ from tests.support.mirror_kinds import on_both_kinds, on_recommended
 from tests.support.paths import ROOT
 from tests.support.status import printed_commands
 from volgraph import HealItem, HealReport, Volume
-from volgraph.cli.common import PeriodicProgress
-from volgraph.cli.files import when
+from volgraph.cli.common import PeriodicProgress, when
 from volgraph.cli.heal import SHOWN
 from volgraph.cli.heal_output import ProgressLine
 from volgraph.graph import ROOT_GFID

@@ -50,6 +50,15 @@ def test_drained_disk_can_be_removed_and_added_back(run: Runner, workdir: Path) 
     assert run("balance", "pool.vol") == (0, f"moved 0 files, 0 B\n{why}\n", "")
 
 
+@pytest.mark.parametrize("words", [("drain", "pool.vol:/other", "b"), ("balance", "pool.vol:/other")])
+def test_path_is_refused_instead_of_moving_all_files(run: Runner, workdir: Path, words: tuple[str, ...]) -> None:
+    status, out, error = run(*words)
+
+    assert (status, out) == (2, "")
+    assert f"{words[0]} cannot be limited to a path" in error
+    assert (workdir / "b/d/x").exists()
+
+
 def test_adopt_reports_empty_disk_as_possibly_unmounted(run: Runner, workdir: Path) -> None:
     for name in ("a", "b", "names"):
         rmtree(workdir / name)

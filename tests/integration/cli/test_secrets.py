@@ -122,3 +122,11 @@ def test_keep_leaks_no_secret_parameter(tmp_path: Path) -> None:
     for output in (page, events.read_text(), log, owner):
         assert SECRET not in output
     assert all("--set pw=VALUE" in output for output in (page, events.read_text(), log))
+
+
+@pytest.mark.parametrize("parameter", [SECRET, f"pw{SECRET}", f"pw:{SECRET}", f"={SECRET}"])
+def test_parameter_without_a_name_is_refused_without_being_shown(parameter, tmp_path, capsys):
+    (spec := tmp_path / "x.vol").write_text(keyed("key ${pw}"))
+
+    assert main(["check", *PLUGIN, "--set", parameter, str(spec)]) == 2
+    assert SECRET not in "".join(capsys.readouterr())

@@ -33,7 +33,7 @@ from tests.support.rules import blame_mirror
 from volgraph.cli import heal_wait
 from volgraph.graph import ROOT_GFID, Call, Loc
 from volgraph.graph.admin import members_of
-from volgraph.graph.status import Code
+from volgraph.graph.status import Code, SpecWords
 from volgraph.testing import OK, FaultInjector, failing, simulated
 from volgraph.testing.in_place import write_in_place
 from volgraph.translators import Posix
@@ -391,7 +391,7 @@ async def sweep_until_healthy(bricks, monkeypatch, only=None):
         async with bricks.opened() as vol:
             return (await vol.health()).verdict
 
-    monkeypatch.setattr(heal_wait, "spec_options_of", lambda args: ())
+    monkeypatch.setattr(heal_wait, "words_of", lambda args, spec: SpecWords(spec))
     expected, answers = await sweep(bricks, ask, only)
     assert expected == ("fails" if bricks.stack is pool else "healthy")  # no heal brings a pool's lost file back
     assert_only("healthy", {fault: None if answer == "fails" else answer for fault, answer in answers.items()})

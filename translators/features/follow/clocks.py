@@ -17,7 +17,7 @@ UNCONFIRMED_NS_MAX = 86400 * 10**9
 SPACING_NS = 10**6
 """The least difference between the labels of two states, so that a time in milliseconds can select each."""
 UNDATED = -1
-"""The `setback` of a state that release 0.3.0 dated just after its predecessor, because its clock showed less."""
+"""The `setback` of a stored state that was dated just after its predecessor, because its clock showed less."""
 
 
 class Reading(NamedTuple):

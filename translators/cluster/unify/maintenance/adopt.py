@@ -29,9 +29,8 @@ from ..locate import Found, object_or_none
 from ..members import Members
 from ..mirrors import has_replica_conflict, mirrors_above, mirrors_in
 from ..transaction import read_settled
-from .migrate import Copy, clear_staging, compare_with_known, difference, sole_migration
+from .migrate import TARGET_BYTES_MAX, Copy, clear_staging, compare_with_known, difference, sole_migration
 
-TARGET_BYTES_MAX = 4096
 SYMLINK = stat.S_IFLNK >> 12
 """A value of `Entry.kind`."""
 
