@@ -11,6 +11,7 @@ import pytest
 
 import volgraph
 from tests.support.cluster.strict_healing import strict_volume
+from tests.support.simulation.name_slices import counting_name_slices, small_name_slices
 from tests.support.simulation.silence import servers
 from volgraph.graph import Call, Loc, Translator, helpers, walk
 from volgraph.testing import OK
@@ -367,6 +368,28 @@ async def test_scrub_of_a_directory_ends_beside_a_writer_that_takes_turns():
                 healed = await healer.graph.top.healer.recovery.heal(cluster.bricks["a"].image()["/d"].gfid, True)
         assert (healed.sinks, healed.stale) == (set(), set())
         assert len(durations) > 16
+
+
+async def test_heal_cancelled_at_any_moment_stamps_no_stale_copy():
+    """Each attempt is cancelled half a round trip later than the last, until the directory counts as healed."""
+    with small_name_slices(), counting_name_slices() as counts:
+        async with servers("abc", delay=(0.001, 0.001)) as cluster:
+            writer, healer = await cluster.clients(["writer", "healer"], self_heal_daemon=False)
+            await fill(writer, NAMES[:12])
+            await anyio.sleep(3)
+            cluster.network.cut("writer", "c")
+            cluster.network.partition_matrix({"writer": "ab"}, "abc")
+            await writer.unlink(f"/d/{NAMES[0]}")
+            await anyio.sleep(3)
+            directory, service = cluster.bricks["a"].image()["/d"].gfid, cluster.mirrors["healer"].healer
+            for milliseconds in count(0.5):
+                with anyio.move_on_after(milliseconds / 1000):
+                    await service.recovery.heal(directory)
+                await anyio.sleep(0.1)
+                if not await service.unhealed([directory]):
+                    break
+            assert f"/d/{NAMES[0]}" not in cluster.bricks["c"].image()
+    assert counts["listing slices"] > 2
 
 
 # --- on disks ---------------------------------------------------------------------------------------------------------
