@@ -5,7 +5,6 @@ from itertools import islice
 lazy import difflib
 
 from .problem import Problem
-from .problem import printable as printable  # re-exported for other packages
 from .redaction import Redactor, Text
 from .source import Position, Source
 from .spec import Spec

@@ -16,8 +16,7 @@ from .parser import Parser
 from .problem import Problem
 from .redaction import without_credentials
 from .source import FILE_SIZE_MAX, FIRST, VOLFILE_LINE_END, YAML_LINE_END, Source
-from .spec import YAML_SUFFIXES as YAML_SUFFIXES
-from .spec import Spec
+from .spec import YAML_SUFFIXES, Spec
 lazy from .yaml_form import YamlReader
 
 type Dialect = Literal["modern", "1.3"]
