@@ -2,6 +2,8 @@
 
 import re
 
+import pytest
+
 import volgraph
 from tests.support.architecture import section
 from volgraph.graph import FOPS
@@ -25,6 +27,7 @@ def record_fops(monkeypatch, node):
     return sent
 
 
+@pytest.mark.anyio
 async def test_put_on_a_pair_sends_the_listed_fops(tmp_path, monkeypatch):
     for name in "ab":
         (tmp_path / name).mkdir()
