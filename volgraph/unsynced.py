@@ -224,8 +224,9 @@ class UnsyncedChanges:
 
     async def sync(self) -> None:
         """Make all changes durable, without waiting for a quorum. Raise OSError if some are not, or may be lost."""
-        is_tracked = any(node.remote for node in self._graph.nodes)
-        if not is_tracked and (names := bricks_without_sync(self._graph.top)):  # their stop will sync nothing
+        top = self._graph.top
+        is_tracked = top.listens or any(node.remote for node in self._graph.nodes)  # a server's clients track theirs
+        if not is_tracked and (names := bricks_without_sync(top)):  # their stop will sync nothing
             fact = f"changes may not be on disk: the disk of {', '.join(names)} has failed or was unplugged"
             raise OSError(errno.EIO, fact, self._name)
         if not self._objects and not self._losses:
