@@ -31,7 +31,7 @@ from ..copy.copy import CopyCount, InsideBrick, Written
 from ..copy.trees import Identity, VolumeReader, VolumeTree, bytes_in, identity_of
 from ..text import human
 from ..vfs.bricks import bricks_of
-from ..vfs.file_ops import READ
+from ..vfs.file import READ
 from ..volume import Volume
 from .common import (
     NOT_MADE,

@@ -42,7 +42,7 @@ lazy from volgraph.translators.storage.changelog import is_arbiter_marker
 from ..text import human
 from ..vfs.bricks import bricks_of
 from ..vfs.dirs import stat_result
-from ..vfs.file import IO_BYTES_MAX, File, Mode
+from ..vfs.file import IO_BYTES_MAX, WRITE, File, Mode
 from ..vfs.file_ops import VolumeFiles
 from ..vfs.put import OVERWRITE, Upload
 from .replacement import RunBlocking, local_replacement, staged_beside
@@ -667,7 +667,7 @@ def naming(path: str) -> Iterator[None]:
 
 # --- volumes ----------------------------------------------------------------------------------------------------------
 
-WRITE, NEW = Mode.parse("wb"), Mode.parse("xb")
+NEW = Mode.parse("xb")
 OVER = Mode(readable=False, writable=True, create=False, exclusive=False, truncate=False, append=False)
 
 

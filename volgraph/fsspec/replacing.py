@@ -131,16 +131,15 @@ class ReplacingFileSync(FileSync):
             raise
 
     def close(self) -> None:
-        if self.closed or self._owner.is_inherited or self._left_behind is not None:
-            super().close()  # a dropped file is committed, as its data would have been written in place
+        is_dropped = self._left_behind is not None  # it is committed, as its data would have been written in place
+        if self.closed or self._owner.is_inherited or is_dropped:
+            super().close()
             return
-        file, handled = self._wrapped, self._if_new(sys.exception())
-        if (interrupt := self._interrupt) is not None:
-            handled = handled or interrupt
-        elif self._was_interrupted:
+        file, interrupt = self._wrapped, self._interrupt
+        if interrupt is None and self._was_interrupted:  # by another exception, such as a signal handler's
             file.write_errno = errno.EINTR
-        uncaught = self._if_new(getattr(sys, "last_exc", None)) if self._owner.closed else None
-        file.is_abandoned = handled is not None or uncaught is not None
+        cause = self._if_new(sys.exception()) or interrupt
+        file.is_abandoned = cause is not None or self._has_process_failed()
         try:
             super().close()
         finally:
@@ -148,10 +147,15 @@ class ReplacingFileSync(FileSync):
             self._leave()
         if file.is_abandoned:
             log.warning("%r keeps its old contents, because an exception has ended its writer", self.name)
-        if handled is not None and (handled is interrupt or file.write_errno is None):
+        knows_failure = file.write_errno is not None and cause is not interrupt  # a write has raised its error
+        if cause is not None and not knows_failure:
             # An `except` clause that closes the file must not continue as if it had been stored.
-            handled.add_note(f"{self.name!s} keeps its old contents, because it was closed during this exception")
-            raise handled
+            cause.add_note(f"{self.name!s} keeps its old contents, because it was closed during this exception")
+            raise cause
+
+    def _has_process_failed(self) -> bool:
+        """Return whether the volume is closing after an uncaught exception, which is no longer being handled."""
+        return self._owner.closed and self._if_new(getattr(sys, "last_exc", None)) is not None
 
     def _if_new(self, error: BaseException | None) -> BaseException | None:
         return None if id(error) in map(id, self._earlier_errors) else error

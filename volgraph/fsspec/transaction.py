@@ -156,7 +156,7 @@ class Pending:
 
     def has_removed(self, removed: Removed) -> None:
         """Cancel the earlier writes at or below a removed path."""
-        removed.written = self._within(removed.path) if removed.is_directory else self._at(removed.path)
+        removed.written = self.within(removed.path) if removed.is_directory else self._at(removed.path)
         if (held := self._written_temps.get(removed.path)) is not None and held.is_whole:  # removed by its hidden name
             removed.written.append(held)
         for each in removed.written:
@@ -165,7 +165,7 @@ class Pending:
     def refuse_to_use(self, path: str) -> None:
         """Raise EOPNOTSUPP if anything at or below `path` changes on commit. A copy or move would miss that."""
         removed = [each for each in self._removed if each.is_hidden and _is_below(each.path, path)]
-        for waiting in [each.path for each in self._within(path)] + [each.path for each in removed]:
+        for waiting in [each.path for each in self.within(path)] + [each.path for each in removed]:
             later = "Changed when the transaction commits: move or copy it afterwards"
             raise OSError(errno.EOPNOTSUPP, later, waiting)
 
@@ -176,6 +176,9 @@ class Pending:
 
     def is_removed(self, temp: str) -> bool:
         return temp in self._removed_temps
+
+    def is_written(self, temp: str) -> bool:
+        return temp in self._written_temps
 
     def newest(self, path: str) -> str:
         """Return the path that holds a file's pending contents. Raise EOPNOTSUPP if an append is pending."""
@@ -195,7 +198,8 @@ class Pending:
     def _at(self, path: str) -> list[PendingWrite]:
         return [each for each in self._written.get(path, ()) if each.is_whole]
 
-    def _within(self, top: str) -> list[PendingWrite]:
+    def within(self, top: str) -> list[PendingWrite]:
+        """Return the writes to `top` or below it that the commit would apply."""
         return [each for path in list(self._written) if path == top or _is_below(path, top) for each in self._at(path)]
 
 

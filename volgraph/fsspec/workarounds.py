@@ -117,7 +117,7 @@ def is_called_by_store() -> bool:
 
 
 def is_emptied_by_pyarrow() -> bool:
-    """Return whether pyarrow lists a directory only to remove its entries. It has no other call for that."""
+    """Return whether pyarrow lists a directory only to remove its entries."""
     caller = sys._getframe(2)
     return (caller.f_globals.get("__name__"), caller.f_code.co_name) == ("pyarrow.fs", "_delete_dir_contents")
 

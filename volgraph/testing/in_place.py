@@ -4,8 +4,8 @@ from typing import Any
 
 from volgraph.errors import StrPath
 from volgraph.graph.features import InlineFile
-from volgraph.vfs.file import File, octets
-from volgraph.vfs.file_ops import WRITE, VolumeFiles
+from volgraph.vfs.file import WRITE, File, octets
+from volgraph.vfs.file_ops import VolumeFiles
 from volgraph.vfs.front import path_call, volume_call
 from volgraph.vfs.resolver import Place
 

@@ -89,6 +89,9 @@ class Mode:
         return f"{kind}b+" if self.readable and self.writable else f"{kind}b"
 
 
+READ, WRITE = Mode.parse("rb"), Mode.parse("wb")
+
+
 def octets(data: abc.Buffer) -> memoryview:
     """Return a byte view of any buffer. Raise TypeError for a non-buffer or a non-contiguous array.
 

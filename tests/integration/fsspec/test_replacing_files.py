@@ -200,6 +200,13 @@ def test_write_in_place_follows_a_directory_that_has_moved(fs):
     assert fs.cat(["/d/f", "/e/f", "/g"]) == {"/d/f": b"unrelated", "/e/f": b"new", "/g": b"new"}
 
 
+def test_close_stores_under_the_opened_name_after_the_old_file_has_moved(fs):
+    with fs.open("/f", "wb") as file:
+        file.write(b"new")
+        fs.mv("/f", "/g")
+    assert fs.cat(["/f", "/g"]) == {"/f": b"new", "/g": b"old"}
+
+
 def test_file_that_is_made_read_only_while_open_is_stored(fs):
     fs.chmod("/", 0o777)
     caller = fs.volume._wrapped._caller
