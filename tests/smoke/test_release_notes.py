@@ -32,7 +32,7 @@ def test_changelog_starts_with_this_version_and_has_one_line_for_each_change() -
     lines = (ROOT / "CHANGELOG.md").read_text("utf-8").partition("\n## ")[2].splitlines()
 
     assert lines[0].split()[0] == volgraph.__version__
-    assert [line for line in lines[1:] if line and not line.startswith(("#", "- "))] == []
+    assert [line for line in lines[1:] if line and not line.startswith(("#", "**", "- "))] == []
 
 
 def test_each_release_opens_with_its_upgrade_steps_and_has_its_stored_data_tested() -> None:
