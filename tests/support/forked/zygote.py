@@ -17,7 +17,7 @@ import volgraph
 from tests.support.leases import record_expiries
 
 PACKAGES = ("daemon", "sharing", "sync", "translators.cluster.afr", "translators.protocol", "translators.storage.posix")
-MODULES = ("cli.files", "cli.heal", "cli.keep", "cli.parser", "cli.serve", "cli.status", "command")
+MODULES = ("cli.files", "cli.heal", "cli.keep", "cli.main", "cli.parser", "cli.serve", "cli.status")
 REQUEST_BYTES_MAX = 1 << 18
 
 
