@@ -1,4 +1,4 @@
-"""What a mount of the recommended mirror sees of another's changes: after an open, under a lock, and with `--cache 0`.
+"""What a mount of a strict mirror sees of another's changes: after an open, under a lock, and with `--cache 0`.
 
 The servers hold back their batches of invalidations, and no cache expires, so nothing is fresh by luck.
 """

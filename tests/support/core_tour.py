@@ -1,4 +1,4 @@
-"""Take a recommended mirror through an outage, in the current directory: `python -m tests.support.core_tour KIND`.
+"""Take a strict mirror through an outage, in the current directory: `python -m tests.support.core_tour KIND`.
 
 KIND is `local` or `served`. The commands run in this process, and each server in one of its own. The output is the id
 of each of these processes.

@@ -1,4 +1,4 @@
-"""The recommended mirror stays within its bounds on round trips, messages and syncs."""
+"""A strict mirror stays within its bounds on round trips, messages and syncs."""
 
 import pytest
 

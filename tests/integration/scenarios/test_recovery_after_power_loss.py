@@ -1,4 +1,4 @@
-"""What the recommended mirror does after a power loss: it heals the recent changes.
+"""What a strict mirror does after a power loss: it heals the recent changes.
 
 On disks, a power loss is a SIGKILL and another boot id in a brick's record.
 """

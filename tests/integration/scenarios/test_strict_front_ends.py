@@ -1,4 +1,4 @@
-"""Commands, fsspec and a second process on the recommended mirror of local bricks."""
+"""Commands, fsspec and a second process on a strict mirror of local bricks."""
 
 import errno
 import os

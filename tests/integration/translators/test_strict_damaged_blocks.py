@@ -1,4 +1,4 @@
-"""The recommended mirror over bad sectors and block transforms: damage on some copies or on all, and power loss."""
+"""A strict mirror over bad sectors and block transforms: damage on some copies or on all, and power loss."""
 
 import errno
 import os

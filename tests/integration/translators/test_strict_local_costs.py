@@ -1,4 +1,4 @@
-"""The recommended mirror on local directories: Python calls per read and change, and syncs per `put`."""
+"""A strict mirror on local directories: Python calls per read and change, and syncs per `put`."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""The operator's commands on the recommended mirror, with real servers."""
+"""The operator's commands on a strict mirror, with real servers."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""Reads of the recommended mirror whose first choice is a replica with outdated files."""
+"""Reads of a strict mirror whose first choice is a replica with outdated files."""
 
 import anyio
 import pytest

@@ -1,4 +1,4 @@
-"""Reads of the recommended mirror over servers: their requests, and what plugins see of them."""
+"""Reads of a strict mirror over servers: their requests, and what plugins see of them."""
 
 from collections import Counter
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,4 +1,4 @@
-"""A fault costs the recommended mirror what it changed: counts on a small volume, and on one ten times its size."""
+"""A fault costs a strict mirror what it changed: counts on a small volume, and on one ten times its size."""
 
 import random
 from contextlib import asynccontextmanager

@@ -1,4 +1,4 @@
-"""Power losses of a real posix brick in a recommended mirror, after random system calls.
+"""Power losses of a real posix brick in a strict mirror, after random system calls.
 
 Each copy that the brick then reports as verified must equal the one that a killed process would have left. To search:
 

@@ -1,4 +1,4 @@
-"""A recommended mirror whose replicas have bad sectors or flipped bits."""
+"""A strict mirror whose replicas have bad sectors or flipped bits."""
 
 import errno
 import os

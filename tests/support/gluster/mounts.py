@@ -46,7 +46,7 @@ def blame_volume(name: str, children: str) -> str:
 
 
 def recommended_volume(more: Mapping[str, Option] | None = None) -> str:
-    """Return the recommended mirror of a, b and c, which is named `mirror`. `more` are further options."""
+    """Return a strict mirror of a, b and c, which is named `mirror`. `more` are further options."""
     return volume("mirror", "cluster/afr", {**STRICT, **(more or {})}, *"abc")
 
 

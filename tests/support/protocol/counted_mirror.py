@@ -1,4 +1,4 @@
-"""The recommended mirror of three servers in memory, on a simulated network that counts the client's messages."""
+"""A strict mirror of three servers in memory, on a simulated network that counts the client's messages."""
 
 from contextlib import AsyncExitStack, asynccontextmanager
 

@@ -2,7 +2,7 @@
 
     python -m tests.support.scenarios.killed_writer PORT PORT [PORT] SEED
 
-Two ports make a plain pair, and three the recommended mirror.
+Two ports make a plain pair, and three a strict mirror.
 
 The client creates, writes, renames and removes files at random until it is killed. It prints one of these lines
 after each change: `write NAME BLOCK VALUE`, `make NAME`, `move OLD NEW`, `remove NAME`. A line that

@@ -158,7 +158,7 @@ def client_mirror(*servers: ServerProcess, **options: object) -> Afr:
 
 @contextmanager
 def served_mirror(directory: Path) -> Iterator[list[ServerProcess]]:
-    """Serve the bricks a, b and c, and yield the servers. `data.vol` is their recommended mirror."""
+    """Serve the bricks a, b and c, and yield the servers. `data.vol` is their strict mirror."""
     with ExitStack() as stack:
         servers = []
         for name in "abc":

@@ -56,7 +56,7 @@ def write_blame_spec(directory: Path) -> str:
 
 
 def write_recommended_spec(directory: Path) -> str:
-    """Like `write_mirror_spec`, for the recommended mirror of `a`, `b` and `c`."""
+    """Like `write_mirror_spec`, for a strict mirror of `a`, `b` and `c`."""
     for name in "abc":
         (directory / name).mkdir(parents=True)
     (directory / "mirror.vol").write_text(RECOMMENDED_SPEC)

@@ -65,7 +65,7 @@ def small_marks(seconds=0.05, hastens_generations=True):
 
 
 def run_audited(seed):
-    """Run one random simulation of the recommended mirror. Odd seeds have the faults of hosts."""
+    """Run one random simulation of a strict mirror. Odd seeds have the faults of hosts."""
     tree = node(Afr.recommended, *map(brick, "abc"))
     workload, faults = draw_plan(seed, tree, "all" if seed % 2 else (), linearizable=True)
     with small_marks(), auditing_marks() as counts, quiet():

@@ -70,7 +70,7 @@ def recommended_mirror(replicas="abc", **options):
 
 
 def strict_mirror(replicas="abc", laggard_timeout=0.0, **options):
-    """Return the recommended mirror without its fencing, which would cut a delayed request short."""
+    """Return a strict mirror without its fencing, which would cut a delayed request short."""
     return recommended_mirror(replicas, laggard_timeout=laggard_timeout, **options)
 
 

@@ -49,7 +49,7 @@ SEPARATION = Go.PARTITION, Go.CUT
 
 
 def recommended(seed, *children):
-    """Return the recommended mirror. Some seeds fence silent replicas sooner, or never. Few have a heal daemon."""
+    """Return a strict mirror. Some seeds fence silent replicas sooner, or never. Few have a heal daemon."""
     fencing = ({}, {"laggard_timeout": 0.5}, {"laggard_timeout": 0})[seed % 3]
     return node(Afr.recommended, *children, self_heal_daemon=seed % 4 == 3, **fencing)
 

@@ -51,7 +51,7 @@ class MarksDisk(InterceptingDisk):
 
 @attrs.define
 class Site:
-    """A recommended mirror of two memory bricks and a posix brick, whose files have passed a clean stop."""
+    """A strict mirror of two memory bricks and a posix brick, whose files have passed a clean stop."""
 
     directory: object
     disk: InterceptingDisk = attrs.Factory(MarksDisk)
