@@ -43,6 +43,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "slow: a unit test that `make test` leaves to CI (make test-unit)")
     if config.getoption("layers", None):
         config.pluginmanager.import_plugin("tests.support.empty_layers")
     if not host.IS_LINUX:
@@ -60,6 +61,14 @@ def pytest_collection() -> Iterator[None]:
         gc.freeze()
         gc.set_threshold(10_000)
         gc.enable()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _freeze_survivors() -> Iterator[None]:
+    """Exempt what a module leaves behind, such as imports, caches and reports, from the collections of later ones."""
+    yield
+    gc.collect()
+    gc.freeze()
 
 
 def pytest_collection_finish() -> None:

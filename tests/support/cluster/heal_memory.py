@@ -68,7 +68,7 @@ def tracing():
             cache.cache_clear()
         return own_call(*args)
 
-    gc.freeze()
+    gc.freeze()  # for good: `unfreeze` would also expose all collected tests to every later collection
     gc.collect()
     gc.set_threshold(200, 2, 2)
     tracemalloc.start()
@@ -78,7 +78,6 @@ def tracing():
     finally:
         tracemalloc.stop()
         gc.set_threshold(*threshold)
-        gc.unfreeze()
 
 
 def paths_of(files):
