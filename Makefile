@@ -30,7 +30,7 @@ TEST_EXTRAS := $(DEMO_EXTRAS),bucket,cli,fast,fsspec,test
 EXTRAS := $(TEST_EXTRAS),programs,dev
 SOURCE := graph translators volgraph volspec
 
-.PHONY: demo demo-system test test-rest test-layers test-site check complexity format docs reference bench interop portable nightly soak newest pins
+.PHONY: demo demo-system test test-unit test-rest test-layers test-site check complexity format docs reference bench interop portable nightly soak newest pins
 # Targets install into the same environment.
 .NOTPARALLEL:
 
@@ -45,10 +45,14 @@ demo-system:
 	    exit 1; }
 
 test: $(TEST_READY)
+	@HYPOTHESIS_PROFILE=ci $(PYTEST) -m 'not slow and not nightly and not soak' tests/smoke tests/unit $(ARGS)
+
+# `test`, and also the unit tests marked `slow`.
+test-unit: $(TEST_READY)
 	@HYPOTHESIS_PROFILE=ci $(PYTEST) tests/smoke tests/unit $(ARGS)
 
 test-rest: $(READY)
-	@HYPOTHESIS_PROFILE=ci $(PYTEST) tests/integration tests/properties $(ARGS)
+	@HYPOTHESIS_PROFILE=ci $(PYTEST) --durations=20 tests/integration tests/properties $(ARGS)
 
 # A sample of the outage, status and maintenance tests, with an empty translator on every edge.
 test-layers: $(READY)
@@ -68,7 +72,7 @@ format: $(READY)
 	@$(BIN)/ruff check --fix .
 	@$(BIN)/ruff format .
 
-# Builds the manual into build/site. Any warning, such as a broken link, is an error. ruff formats the signatures.
+# Builds the manual into build/site. Any warning, such as a broken link, is an error.
 docs: $(DOCS_READY) $(DOCS_JS)/ready
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build --strict $(ARGS)
 
@@ -84,7 +88,7 @@ bench: $(READY)
 	@$(BIN)/python -m benchmarks $(ARGS)
 
 interop: $(READY)
-	@HYPOTHESIS_PROFILE=ci $(PYTEST) $(INTEROP_TESTS) $(ARGS)
+	@HYPOTHESIS_PROFILE=ci $(PYTEST) --durations=20 $(INTEROP_TESTS) $(ARGS)
 
 # The portable layers on the Python of Windows, under Wine, and on Pyodide. Names what this machine cannot run.
 portable: $(READY)
@@ -116,7 +120,7 @@ newest:
 	@$(NEWEST)/bin/$(PIP) install -qq --no-build-isolation -c $(NEWEST)/test-pins.txt -e '.[docs]'
 	@$(NEWEST)/bin/$(PIP) list --format=freeze --exclude-editable --exclude pip >$(NEWEST)/pins.txt
 	@diff pins.txt $(NEWEST)/pins.txt | grep '^[<>]' || echo "the pinned versions are the newest"
-	@$(MAKE) --no-print-directory test test-rest docs VENV=$(NEWEST) TEST_READY= READY= DOCS_READY=
+	@$(MAKE) --no-print-directory test-unit test-rest docs VENV=$(NEWEST) TEST_READY= READY= DOCS_READY=
 
 pins:
 	@[ -f $(NEWEST)/pins.txt ] || { echo "no versions to record; first run: make newest" >&2; exit 1; }

@@ -26,7 +26,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [check, test, docs]
+        target: [check, test-unit, docs]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -74,7 +74,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [test, test-rest, test-layers, interop]
+        target: [test-unit, test-rest, test-layers, interop]
     steps:
       - name: Install GlusterFS and the programs that the tests run
         env:
