@@ -154,6 +154,7 @@ async def test_heal_progress_reports_each_path_incrementally() -> None:
     assert not reported[0][1]  # there was more to heal
 
 
+@pytest.mark.slow
 @pytest.mark.both_loops
 @each_mirror
 async def test_heal_report_includes_concurrent_background_heals(anyio_backend: str, build) -> None:

@@ -89,6 +89,7 @@ async def test_blame_rules_set_aside_only_what_loses_a_vote(rule, outvoted, entr
         assert bricks[1].image()["/f"].content == b"old"
 
 
+@pytest.mark.slow
 @in_virtual_time
 @MIRRORS
 @pytest.mark.parametrize("path", ["/", "/d"])
@@ -152,6 +153,7 @@ async def test_scrub_with_an_offline_pool_disk_is_not_clean():
         assert (report.clean, report.uncompared) == (False, ["b"])
 
 
+@pytest.mark.slow
 @in_virtual_time
 @MIRRORS
 async def test_scrub_without_a_leaf_of_a_tree_is_not_clean(mirror):

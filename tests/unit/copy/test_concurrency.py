@@ -75,6 +75,7 @@ async def copied(vol):
     return {name: await vol.read_bytes(f"/tree/{name}") for name in await vol.listdir("/tree")}
 
 
+@pytest.mark.slow
 def test_tree_copy_and_removal_overlap_round_trips(tree):
     async def main():
         async with remote_volume() as (vol, brick):
@@ -88,6 +89,7 @@ def test_tree_copy_and_removal_overlap_round_trips(tree):
     assert {file.name: file.read_bytes() for file in (tree.parent / "back").iterdir()} == FILES
 
 
+@pytest.mark.slow
 def test_existing_files_are_replaced_sequentially(tree):
     async def main():
         async with remote_volume() as (vol, brick):
@@ -115,6 +117,7 @@ def test_error_finishes_started_files_and_starts_no_more(tree):
     testing.run(main, seed=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", range(4, 16))
 def test_cancelled_copy_leaves_only_whole_files(tree, seconds):
     async def main():
@@ -127,6 +130,7 @@ def test_cancelled_copy_leaves_only_whole_files(tree, seconds):
     testing.run(main, seed=0)
 
 
+@pytest.mark.slow
 def test_retried_file_counts_its_bytes_once(tree):
     async def main():
         async with remote_volume() as (vol, brick):
@@ -138,6 +142,7 @@ def test_retried_file_counts_its_bytes_once(tree):
     testing.run(main, seed=0)
 
 
+@pytest.mark.slow
 def test_file_is_retried_alone_after_enospc(tree):
     async def main():
         async with remote_volume() as (vol, brick):
@@ -164,6 +169,7 @@ class Stop(BaseException):
     pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [fail(errno.EEXIST), fail(errno.ENOSPC), Stop()])
 def test_exception_in_progress_callback_aborts_copy(tree, error):
     errors = [error]

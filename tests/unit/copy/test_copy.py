@@ -44,6 +44,7 @@ def snapshot(root: Path) -> dict[bytes, tuple[int, int, bytes]]:
     return found
 
 
+@pytest.mark.slow
 async def test_tree_round_trip_preserves_contents_and_metadata(vol: Volume, tmp_path: Path) -> None:
     source, target = tmp_path / "source", tmp_path / "target"
     source.mkdir()
@@ -57,6 +58,7 @@ async def test_tree_round_trip_preserves_contents_and_metadata(vol: Volume, tmp_
     assert count.bytes == 3_000_007
 
 
+@pytest.mark.slow
 async def test_second_copy_replaces_files_and_merges_directories(vol: Volume, tmp_path: Path) -> None:
     source, target = tmp_path / "source", tmp_path / "target"
     source.mkdir()

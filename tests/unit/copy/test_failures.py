@@ -139,6 +139,7 @@ async def test_partial_file_is_removed_only_if_copy_created_it(
     assert [error.errno for error in errors] == [errno.ENOSPC, errno.EIO]
 
 
+@pytest.mark.slow
 @pytest.mark.both_loops
 async def test_cancelled_copy_leaves_no_partial_file(tmp_path: Path, anyio_backend: str) -> None:
     (tmp_path / "f").write_bytes(bytes(64 * MEBI))

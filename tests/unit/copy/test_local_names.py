@@ -125,6 +125,7 @@ def test_names_that_windows_cannot_store_are_refused(copy, out, monkeypatch, bel
     assert (out / "good").read_text() == "good"
 
 
+@pytest.mark.slow
 @pytest.mark.linux
 def test_ordinary_file_system_takes_every_name(copy, out):
     names = ("A", "a", "e\u0301", "é", "good", *NOT_ON_WINDOWS)

@@ -35,6 +35,7 @@ async def test_retry_without_a_mirror_outlasts_an_outage():
         assert (await reply).iatt.is_dir
 
 
+@pytest.mark.slow
 @both_mirrors
 @pytest.mark.both_loops
 async def test_queued_write_does_not_reach_a_restarted_local_brick(mirror):

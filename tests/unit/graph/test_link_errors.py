@@ -102,6 +102,7 @@ def test_stock_translator_is_passed_through_with_warning() -> None:
     assert any("forwards every fop" in warning for warning in link(parse(text)).warnings)
 
 
+@pytest.mark.slow
 def test_number_of_reported_link_problems_is_capped() -> None:
     text = "".join(f"volume v{number}\n  type storage/poix\nend-volume\n" for number in range(3000))
     with pytest.raises(SpecError) as caught:

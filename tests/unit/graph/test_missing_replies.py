@@ -72,6 +72,7 @@ def test_error_names_node_fop_and_missing_keyword(kind, returned, forgotten, ove
         volume.write_bytes("/x", b"1")
 
 
+@pytest.mark.slow
 def test_conformance_check_reports_missing_return():
     with pytest.raises(AssertionError, match="mine: writev of NoReturn returned None, and must return Written"):
         testing.check_conformance(lambda disk: NoReturn("mine", [disk]))

@@ -27,6 +27,7 @@ def test_misspelt_fop_warns_once_at_its_definition(name, meant):
     assert [(each.filename, each.lineno) for each in caught] == [(__file__, method.__code__.co_firstlineno)]
 
 
+@pytest.mark.slow
 def test_conformance_check_reports_misspelt_fop():
     class Mine(Translator):
         async def wirtev(self, *args):

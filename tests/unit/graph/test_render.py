@@ -2,6 +2,8 @@
 
 import json
 
+import pytest
+
 from tests.support.rules import blame_mirror
 from volgraph import Graph
 from volgraph.graph import Translator
@@ -40,6 +42,7 @@ def test_tree_supports_ascii_and_custom_labels() -> None:
     )
 
 
+@pytest.mark.slow
 def test_very_deep_graph_renders_without_recursion() -> None:
     top: Translator = Memory("leaf")
     for number in range(20_000):

@@ -173,6 +173,7 @@ async def test_peer_that_does_not_read_is_dropped(monkeypatch: pytest.MonkeyPatc
     listener.close()
 
 
+@pytest.mark.slow
 async def test_paused_reader_applies_backpressure() -> None:
     acceptor = Acceptor()
     listener = await Sockets().listen("127.0.0.1", 0, acceptor)
@@ -530,6 +531,7 @@ async def test_next_address_is_tried_if_one_is_silent(anyio_backend_name, monkey
     listener.close()
 
 
+@pytest.mark.slow
 @pytest.mark.linux
 async def test_cancelled_connect_closes_every_attempt(anyio_backend_name, monkeypatch, silent_port):
     resolve_to(monkeypatch, anyio_backend_name, silent_port, silent_port)

@@ -40,6 +40,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 def test_copy_file_range_works_without_os_module_support(tmp_path: Path) -> None:
     command = [sys.executable, "-c", AS_CONDAS_PYTHON, tmp_path]
     assert subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout == b"b'23456'\n"

@@ -96,6 +96,7 @@ for line in sys.stdin:
 """
 
 
+@pytest.mark.slow
 def test_concurrent_processes_agree_on_one_choice(directory):
     with ExitStack() as stack:
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True, "bufsize": 1}
@@ -190,6 +191,7 @@ def test_damaged_ticket_is_void_and_does_not_block_the_next(damage, files, direc
     assert files.spend("02", "a0") == "a0"
 
 
+@pytest.mark.slow
 @pytest.mark.linux
 def test_forked_child_has_no_tickets_in_memory():
     script = """

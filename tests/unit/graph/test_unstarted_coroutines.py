@@ -58,6 +58,7 @@ def test_fop_started_on_closed_graph_leaks_no_coroutine(leaks):
     assert leaks() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("idle_turns", [0, 5])
 @pytest.mark.parametrize("turns", range(4))
 def test_cancelling_every_task_leaks_nothing(leaks, idle_turns, turns):

@@ -65,11 +65,13 @@ class Silent(Translator):
             super().notify(event)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
 def test_conforming_translator_passes(backend: str) -> None:
     check_conformance(lambda child: CopiesReads("copies", [child]), backend=backend)
 
 
+@pytest.mark.slow
 def test_report_names_violated_contract_and_difference() -> None:
     with pytest.raises(AssertionError) as caught:
         check_conformance(lambda child: DropsLastByte("forgetful", [child]))
@@ -168,16 +170,19 @@ def report_for(make: Callable[[str, list[Translator]], Translator]) -> str:
     return str(caught.value)
 
 
+@pytest.mark.slow
 def test_refusing_hard_links_passes_only_if_declared() -> None:
     report = report_for(NoHardLinks)
     assert f"hard_link_shares_gfid_and_survives_unlink: OSError({errno.EOPNOTSUPP}" in report
     check_conformance(lambda child: DeclaresNoHardLinks("tested", [child]))
 
 
+@pytest.mark.slow
 def test_fops_that_are_optional_may_be_refused() -> None:
     check_conformance(lambda child: NoOptionalFops("tested", [child]))
 
 
+@pytest.mark.slow
 def test_unexpected_exception_is_reported_by_repr() -> None:
     assert "readlink_returns_exact_symlink_target: ZeroDivisionError()" in report_for(Buggy)
 

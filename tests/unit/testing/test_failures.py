@@ -92,6 +92,7 @@ class RetriesShielded(RetriesForever):
     shielded = True
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
 @pytest.mark.parametrize("cls", [Completes, Buffers, RetriesForever, RetriesShielded])
 def test_translator_that_handles_brick_faults_passes(cls, backend, monkeypatch):

@@ -87,6 +87,7 @@ def random_history(rng: random.Random) -> list[Operation]:
     return operations
 
 
+@pytest.mark.slow
 def test_two_checkers_agree_on_random_histories() -> None:
     verdicts = []
     for seed in range(3000):
@@ -95,6 +96,7 @@ def test_two_checkers_agree_on_random_histories() -> None:
     assert 300 < verdicts.count(False) < 2700  # the test means something only if it sees both
 
 
+@pytest.mark.slow
 def test_zone_checker_handles_long_histories() -> None:
     history = [
         operation for n in range(20_000) for operation in (write(n, 3 * n, 3 * n + 1), read(n, 3 * n + 1, 3 * n + 2))

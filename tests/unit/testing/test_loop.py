@@ -181,6 +181,7 @@ print(run(racing([]), 11, "asyncio").trace, run(racing([]), 11, "trio").trace)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.linux  # under Wine, trio starts only inside pytest
 def test_traces_do_not_depend_on_hash_seed() -> None:
     printed = {

@@ -67,6 +67,7 @@ def test_printed_plan_names_its_errnos():
     assert runs[0][2] == faults
 
 
+@pytest.mark.slow
 def test_history_does_not_depend_on_the_groups_of_the_user(monkeypatch):
     def times(groups):
         monkeypatch.setattr(host, "getgroups", lambda: groups)

@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 from volgraph import testing
 
 
@@ -15,12 +17,14 @@ def test_unknown_name_raises_attribute_error() -> None:
     assert not hasattr(testing, "nonsense")
 
 
+@pytest.mark.slow
 def test_hypothesis_is_only_loaded_for_strategies() -> None:
     script = "import sys; from volgraph import testing; testing.simulate; assert 'hypothesis' not in sys.modules"
 
     subprocess.run([sys.executable, "-c", script], check=True)
 
 
+@pytest.mark.slow
 def test_missing_hypothesis_error_has_install_hint() -> None:
     script = (
         "import sys; sys.modules['hypothesis'] = None\n"
@@ -35,6 +39,7 @@ def test_missing_hypothesis_error_has_install_hint() -> None:
     assert printed.count("-m pip install hypothesis") == 2
 
 
+@pytest.mark.slow
 def test_help_works_without_hypothesis() -> None:
     script = "import sys; sys.modules['hypothesis'] = None; from volgraph import testing; help(testing)"
 

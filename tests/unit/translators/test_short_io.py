@@ -149,6 +149,7 @@ class TinyWrites(Translator):
         return await self.child.writev(call, fd, data[:16], offset, flags)
 
 
+@pytest.mark.slow
 async def test_split_brain_resolution_keeps_both_versions_despite_tiny_writes() -> None:
     a, b = Plain("a", [Memory("disk-a")]), TinyWrites("b", [Memory("disk-b")])
     async with volgraph.open(top := blame_mirror("mirror", [a, b])) as vol:

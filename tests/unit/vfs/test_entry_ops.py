@@ -57,6 +57,7 @@ async def test_scandir_reports_types_and_stats_without_following_symlinks(vol: V
     assert os.fspath(entries["f"]) == "/f"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("vol", nightly_except(STACKS, ci=["memory", "posix", "remote"]), indirect=True)
 async def test_large_directory_lists_each_entry_once(vol: Volume) -> None:
     names = {f"{number:04}-{'x' * 200}" for number in range(800)}
@@ -203,6 +204,7 @@ async def test_root_is_neither_removed_nor_moved(vol: Volume) -> None:
         assert caught.value.errno == code
 
 
+@pytest.mark.slow
 async def test_forty_symlinks_are_followed_and_no_more(vol: Volume) -> None:
     await vol.write_bytes("/link0", b"end")
     for number in range(1, 42):

@@ -72,6 +72,7 @@ async def test_closed_file_cases_cover_every_file_method() -> None:
 # --- forgotten -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.both_loops
 async def test_garbage_collected_file_warns_and_releases_fd_and_locks(vol: Volume) -> None:
     file = await vol.open("/f", "wb")
@@ -176,6 +177,7 @@ def _resources_held(node: Memory) -> int:
 KINDS = ["memory", "mirror", "unify", "recommended", nightly("remote mirror"), "remote tree"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("mode", ["rb", "xb"])
 async def test_cancelled_open_leaves_nothing_open(kind: str, mode: str, anyio_backend: str) -> None:
@@ -189,6 +191,7 @@ async def test_cancelled_open_leaves_nothing_open(kind: str, mode: str, anyio_ba
         await cancel_at_every_turn(lambda turn: use("/old" if mode == "rb" else f"/new{turn}"), vol, nodes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 async def test_cancelled_lock_is_neither_held_nor_waited_for(kind: str, anyio_backend: str) -> None:
     async with cluster(kind) as (vol, nodes):
@@ -201,6 +204,7 @@ async def test_cancelled_lock_is_neither_held_nor_waited_for(kind: str, anyio_ba
         await cancel_at_every_turn(lambda turn: use(), vol, nodes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 async def test_cancelled_close_releases_locks(kind: str, anyio_backend: str) -> None:
     async with cluster(kind) as (vol, nodes):
@@ -227,6 +231,7 @@ async def test_cancelled_request_overlapping_own_lock_is_withdrawn(anyio_backend
         await until_released(vol, nodes)
 
 
+@pytest.mark.slow
 @pytest.mark.both_loops
 @pytest.mark.parametrize("kind", KINDS)
 async def test_cancelled_lock_request_is_not_granted_later(kind: str, anyio_backend: str) -> None:

@@ -15,6 +15,7 @@ from volgraph.vfs.file import IO_BYTES_MAX, Mode
 pytestmark = pytest.mark.anyio
 
 
+@pytest.mark.slow
 async def test_contents_of_any_size_round_trip(vol: Volume) -> None:
     for size in (0, 1, 4096, IO_BYTES_MAX, IO_BYTES_MAX + 1, 2 * IO_BYTES_MAX + 7):
         data = os.urandom(size)

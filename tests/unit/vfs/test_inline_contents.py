@@ -242,6 +242,7 @@ async def test_inline_create_for_another_owner_requires_root(brick: str, tmp_pat
         assert await vol.listdir("/") == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("disks", "setgid"), [("ab", "a"), ("ab", "b"), ("abc", "bc"), ("abc", "a")])
 async def test_all_replicas_get_file_when_setgid_bits_differ(disks: str, setgid: str, tmp_path: Path) -> None:
     for name in disks:

@@ -35,6 +35,7 @@ def restart(bricks):
         brick.restart()
 
 
+@pytest.mark.slow
 @pytest.mark.both_loops
 @pytest.mark.parametrize("stack", STACKS)
 async def test_changes_by_path_fail_until_the_block_ends(stack):

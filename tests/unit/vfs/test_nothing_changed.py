@@ -219,6 +219,7 @@ async def test_refusal_inside_a_plugin_does_not_reach_its_caller(scratch):
         assert not nothing_changed(await error_of((await vol.open("/f", "wb")).close()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["write", "pwrite", "writelines"])
 def test_earlier_pieces_of_blocking_write_count(method, link):
     data = bytearray(IO_BYTES_MAX + 1)

@@ -306,6 +306,7 @@ class DropsXdata(Translator):
         return await self.child.rename(call.with_xdata(None), old, new)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind", [Translator, Forwarding, Declared, DelayGen, Distribute, Shard, Trace, Trash, Utime, WriteBehind]
 )

@@ -32,6 +32,7 @@ async def by_fop(vol, job):
     await vol.graph.top.rename(Call(), *(Loc(parent=ROOT_GFID, name=name.encode()) for name in (job, f"{job}-done")))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rename", [by_path, by_fop])
 @pytest.mark.parametrize("stack", STACKS)
 def test_exactly_one_concurrent_rename_succeeds(stack, rename):

@@ -24,6 +24,7 @@ async def vol(tmp_path: Path) -> AsyncIterator[volgraph.Volume]:
         yield vol
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["/d/f", "d/f", Path("/d/f"), b"/d/f", "./d/f", "//d/f", "/d/../d/./f", "/d/link"])
 async def test_equivalent_path_spellings_resolve_to_same_file(vol: volgraph.Volume, path: str) -> None:
     for _ in range(3):  # the first call fills the caches
@@ -31,6 +32,7 @@ async def test_equivalent_path_spellings_resolve_to_same_file(vol: volgraph.Volu
         assert await vol.read_bytes(path) == b"text"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("path", "code"),
     [("", errno.ENOENT), ("/d/free", errno.ENOENT), ("/d/f/", errno.ENOTDIR), ("/d/f/.", errno.ENOTDIR)],

@@ -70,6 +70,7 @@ class LookupCounter:
         return counted
 
 
+@pytest.mark.slow
 @pytest.mark.anyio
 @pytest.mark.parametrize("stack", STACKS)
 async def test_cached_path_needs_no_lookups(stack: str, tmp_path: Path) -> None:
@@ -115,6 +116,7 @@ async def test_fast_path_returns_glusterfs_timestamps(tmp_path: Path) -> None:
         assert lookups.count == 0
 
 
+@pytest.mark.slow
 @pytest.mark.anyio
 @pytest.mark.parametrize("stack", STACKS)
 async def test_directory_rename_invalidates_cached_paths(stack: str, tmp_path: Path) -> None:
@@ -171,6 +173,7 @@ async def test_paths_resolve_correctly_through_outage_and_heal(tmp_path: Path) -
 # --- ordinary users ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("copy", ["ab", "a"])
 @pytest.mark.linux
 def test_cached_path_through_unsearchable_directory_fails_with_eacces(copy: str) -> None:
@@ -237,6 +240,7 @@ class Checked(Afr):
         return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_fast_path_matches_lookup_under_concurrency_and_cancellation(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -42,6 +42,7 @@ class SlowOldData(Translator):
         return await self.child.writev(call, fd, data, offset, flags)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "build", [Afr.recommended, blame_mirror, lambda _, clients: clients[0]], ids=["recommended", "blame", "client"]
 )

@@ -38,6 +38,7 @@ def test_glob_removal_in_transaction_includes_its_own_writes(fs):
     assert fs.ls("/d") == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", ["../a.csv", "/a.csv", "other"])
 def test_transaction_writes_through_symlink(fs, target):
     fs.pipe("/a.csv", b"old")

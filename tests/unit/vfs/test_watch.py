@@ -295,6 +295,7 @@ async def test_served_shard_reports_file_instead_of_blocks():
                 assert await reported(changes) == {"/f"}
 
 
+@pytest.mark.slow
 @pytest.mark.both_loops
 @pytest.mark.parametrize("while_entering", [False, True])
 async def test_cancelled_block_does_not_wait_for_silent_server(while_entering, anyio_backend_name):

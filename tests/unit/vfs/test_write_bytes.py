@@ -120,6 +120,7 @@ async def write_concurrently(volume, size):
     assert await raw_listdir(volume) == ["f"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, INLINE_BYTES_MAX + 1], ids=["small", "large"])
 async def test_concurrent_writers_all_succeed_and_readers_see_whole_values(vol, size):
     await write_concurrently(vol, size)

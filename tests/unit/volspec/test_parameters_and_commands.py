@@ -217,6 +217,7 @@ def test_failed_command_is_error_and_stops_later_commands(error: Exception) -> N
     assert ran == ["x"]
 
 
+@pytest.mark.slow
 def test_word_is_at_most_mebibyte_in_every_form() -> None:
     size = 1 << 20
 
@@ -232,6 +233,7 @@ def test_word_is_at_most_mebibyte_in_every_form() -> None:
     assert "at most" in error_of("${a}x", {"a": "x" * size})[2]
 
 
+@pytest.mark.slow
 def test_total_parameter_expansion_is_limited() -> None:
     text = "".join(f"volume a{i} type t option k ${{a}} end-volume\n" for i in range(65))
 

@@ -85,6 +85,7 @@ def test_problem_added_after_parsing_has_source_position() -> None:
     assert str(spec.problem("nowhere")) == "m.vol: nowhere"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("word", "candidates", "expected"),
     [

@@ -185,6 +185,7 @@ def test_invalid_utf8_is_reported_with_position() -> None:
 TOO_DEEP = "more than 16 levels of nesting; nothing is read from here on"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "opening", "column"),
     [

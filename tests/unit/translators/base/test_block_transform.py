@@ -73,6 +73,7 @@ async def extents(top, fd, size):
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [Rotate, Reverse])
 def test_block_transform_passes_conformance(kind):
     testing.check_conformance(lambda child: kind("transform", [child]))
@@ -85,6 +86,7 @@ def test_plain_size_inverts_stored_size(kind):
     assert all(node.plain_size(node.stored_size(size)) == size for size in range(3 * BLOCK))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [Rotate, Reverse])
 @pytest.mark.parametrize("on_disk", [False, True])
 async def test_random_changes_match_a_bytearray(kind, on_disk, tmp_path):
@@ -159,6 +161,7 @@ class Both(Translator):
     children_allowed = (2, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.both_loops
 @pytest.mark.parametrize("mirrored", [False, True])
 async def test_concurrent_writes_to_one_block_are_all_kept(mirrored):

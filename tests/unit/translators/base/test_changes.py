@@ -146,5 +146,6 @@ async def test_quota_counts_existing_files_and_frees_what_is_removed():
         assert top.used == await top.count_bytes() == 100
 
 
+@pytest.mark.slow
 def test_quota_example_passes_conformance():
     testing.check_conformance(lambda child: Quota("quota", [child], limit=1 << 70))

@@ -139,6 +139,7 @@ async def test_path_that_the_host_may_misread_never_reaches_the_store(monkeypatc
         assert await files_of(vol) == files
 
 
+@pytest.mark.slow
 async def test_index_is_compacted_and_reads_write_nothing():
     bucket = Bucket()
     async with opened(bucket) as vol:
@@ -249,6 +250,7 @@ async def filled():
     return bucket
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("last_change", ["none", "torn", "whole"])
 @pytest.mark.parametrize("name", CHANGES)
 async def test_change_is_atomic_whichever_call_fails(name, last_change):
@@ -466,6 +468,7 @@ async def overtaken_at(start, call, tears, resumes_after_open):
     return bucket, allowed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("resumes_after_open", [False, True])
 @pytest.mark.parametrize("tears", [False, True])
 async def test_second_writer_loses_no_acknowledged_file_wherever_the_first_stalls(tears, resumes_after_open):

@@ -115,5 +115,6 @@ async def test_path_tracker_keeps_stat_fast_path(tmp_path, monkeypatch):
         assert (await vol.stat("/a/b/f")).st_size == 4
 
 
+@pytest.mark.slow
 def test_path_tracker_passes_conformance():
     testing.check_conformance(lambda child: Recorder("top", [child]))

@@ -52,6 +52,7 @@ async def take_every_kind_of_lock(bench: Bench) -> list[int | None]:
     return errors
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shared", [False, True])
 def test_unify_releases_lock_whose_reply_is_lost(shared: bool) -> None:
     async def scenario(plan: FaultPlan) -> None:

@@ -12,6 +12,7 @@ from volgraph.translators.common import gfid_set
 from volgraph.translators.common.gfid_set import GfidSet
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_random_changes_have_the_same_results_as_on_a_set(seed, monkeypatch):
     """With few different bytes, a gfid also matches across two members of a chunk."""

@@ -54,6 +54,7 @@ def stored(disk):
     return {each.name: (each.read_bytes(), each.stat().st_mtime_ns) for each in disk.iterdir() if each.is_file()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("brick", ["memory", soak("posix")])
 def test_cipher_passes_conformance(secrets, disk, brick):
     def new_brick():

@@ -52,6 +52,7 @@ async def codes(volume):
 # --- the copy ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @both_kinds
 @pytest.mark.parametrize("encrypted", [False, True])
 async def test_restore_equals_volume(kind, encrypted, key_file):
@@ -67,6 +68,7 @@ async def test_restore_equals_volume(kind, encrypted, key_file):
     assert (report.missed, report.notes) == (0, [])
 
 
+@pytest.mark.slow
 @both_kinds
 @pytest.mark.both_loops
 async def test_changes_are_uploaded_in_background_under_same_paths(kind):
@@ -131,6 +133,7 @@ async def test_edit_with_same_size_and_mtime_is_detected_after_restart():
     assert await site.files() == {"f": b"new"}
 
 
+@pytest.mark.slow
 async def test_change_log_overflow_triggers_full_scan(monkeypatch):
     monkeypatch.setattr(changes, "RECORDED_MAX", 5)
     site = Site(delay=1)
@@ -161,6 +164,7 @@ async def test_excluded_paths_are_skipped_and_trashed_files_deleted():
     assert await site.files() == {"d/.trashcan/kept": b"x"}
 
 
+@pytest.mark.slow
 async def test_index_is_compacted(monkeypatch):
     monkeypatch.setattr(store, "SEGMENTS_BEFORE_SNAPSHOT", 3)
     monkeypatch.setattr(store, "SEGMENT_BYTES", 500)
@@ -213,6 +217,7 @@ async def test_encryption_hides_contents_names_and_attributes(tmp_path, monkeypa
 # --- whole versions ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_constantly_changing_file_keeps_last_version_and_is_reported():
     site = Site(delay=1, max_lag=60)
     site.link.seconds = 0.5
@@ -429,6 +434,7 @@ async def test_foreign_objects_stay_and_damaged_ones_are_sent_again():
 # --- ownership --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @both_kinds
 @pytest.mark.parametrize("has_files", [False, True])
 async def test_target_owned_by_another_volume_is_refused(kind, has_files):
@@ -512,6 +518,7 @@ async def test_encrypted_target_without_its_index_is_not_taken_over(key_file):
     assert (report.missed, report.took_over) == (1, False)
 
 
+@pytest.mark.slow
 async def test_server_returning_with_empty_disk_deletes_nothing_on_target():
     site, network, disk = Site(delay=1), SimNetwork(1), new_disks()[0]
 
@@ -554,6 +561,7 @@ async def test_target_ownership_survives_replacing_every_disk():
     assert await site.files() == {"f": b"x"}
 
 
+@pytest.mark.slow
 async def test_two_followers_of_one_server_converge_and_go_idle():
     site, network = Site(delay=1), SimNetwork(1)
     server = Server("server", [Memory("brick")], listen_port=24007, auth={"brick": "*"})
@@ -582,6 +590,7 @@ async def test_two_followers_of_one_server_converge_and_go_idle():
 # --- an offline target, and status ------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.both_loops
 @pytest.mark.parametrize("freezes_after", [0, 1.3])
 async def test_silent_server_delays_neither_start_nor_writes_nor_stop(freezes_after):
@@ -710,6 +719,7 @@ async def test_restore_keeps_existing_directory_modes_without_overwrite():
         assert await modes() == before
 
 
+@pytest.mark.slow
 async def test_partial_then_full_restore_equals_volume():
     site = Site()
     async with site.open() as volume:
@@ -724,6 +734,7 @@ async def test_partial_then_full_restore_equals_volume():
         assert await tree_of(volume) == expected
 
 
+@pytest.mark.slow
 async def test_interrupted_restore_resumes_and_only_then_takes_over():
     site = Site("volume")
     async with site.open() as volume:
@@ -753,6 +764,7 @@ def segment_key(number):
     return f".volgraph/meta/index-{number:012}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("encrypted", [False, True])
 @pytest.mark.parametrize(
     "damage", [b"junk", b"", gzip.compress(bytes(20 << 20)), None], ids=["junk", "empty", "bomb", "gone"]

@@ -125,6 +125,7 @@ async def test_restore_to_a_directory_leaves_the_target_unchanged():
     assert await site.objects() == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("on_new_disks", [False, True])
 async def test_restore_of_an_earlier_state_keeps_the_later_one(on_new_disks):
     site = Site()
@@ -162,6 +163,7 @@ async def test_restore_of_incomplete_state_names_last_complete_one():
             assert (await volume.restore_offsite(as_of=incomplete.time, anyway=anyway)).took_over == anyway
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("keep", "log"), [("1d", {"/log": b"1"}), ("2h", {})])
 async def test_thinned_version_is_reported_and_other_files_are_restored(keep, log):
     site = Site(keep=keep)
@@ -420,6 +422,7 @@ class OfflineBrick(Memory):
             self.crash()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_pool", [False, True])
 @pytest.mark.parametrize("is_recreated", [False, True], ids=["contents", "entry"])
 async def test_conflicting_versions_become_conflict_copies(is_recreated, in_pool):
@@ -484,6 +487,7 @@ async def test_file_is_private_if_its_permissions_cannot_be_set(refused):
             assert await mode_of(volume, "/f") == 0o700
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "change", [("chmod", 0o777), ("chmod", 0o700), ("setxattr", ACCESS, ACL)], ids=["777", "700", "acl"]
 )

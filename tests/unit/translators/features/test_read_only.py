@@ -126,6 +126,7 @@ async def test_read_only_volume_allows_reads_and_refuses_changes(tmp_path: Path)
     assert (tmp_path / "f").read_bytes() == b"here before"
 
 
+@pytest.mark.slow
 def test_disabled_read_only_passes_conformance() -> None:
     text = """
         volume brick

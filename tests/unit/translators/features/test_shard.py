@@ -190,6 +190,7 @@ STACKS: dict[str, Callable[[Path], Translator]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stack", STACKS)
 @pytest.mark.parametrize("seed", range(3))
 @real_asyncio
@@ -198,6 +199,7 @@ async def test_sharded_file_matches_bytearray_model(stack: str, seed: int, tmp_p
         await check_against_model([volume.graph.top], random.Random(seed), 150)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 async def test_two_clients_see_each_others_changes(seed: int) -> None:
     async with two_clients() as clients:

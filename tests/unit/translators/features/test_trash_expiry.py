@@ -60,6 +60,7 @@ REWRITES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("max_size", [None, "4MB"])
 @pytest.mark.parametrize("rewrite", REWRITES)
 async def test_replaced_versions_expire_before_a_removed_file(rewrite, max_size):
@@ -153,6 +154,7 @@ async def test_small_put_that_cannot_fit_expires_nothing():
 # --- staged files -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", ["write_bytes", "put"])
 async def test_rewrites_keep_the_first_and_latest_version_of_each_interval(call):
     async with opened(recommended_memory_mirror(), copy_interval=10) as vol:
@@ -234,6 +236,7 @@ ERRORS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_served", [False, True], ids=["local", "served"])
 @pytest.mark.parametrize("errors", ERRORS)
 async def test_wrong_clock_destroys_nothing(errors, is_served):
@@ -247,6 +250,7 @@ async def test_wrong_clock_destroys_nothing(errors, is_served):
             assert "/thesis" in await run(error)
 
 
+@pytest.mark.slow
 async def test_many_commands_under_a_wrong_clock_destroy_nothing():
     async with commands(is_served=False) as run:
         await run(0, "/thesis")
@@ -261,6 +265,7 @@ async def test_runaway_clock_of_a_client_is_overruled_by_the_server():
             assert "/thesis" in await run(error)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("pause", "uses"), [(1, 32), (7, 6), (40, 2), (400, 2)])
 async def test_items_expire_on_a_volume_that_only_short_commands_use(pause, uses):
     async with commands(is_served=False) as run:

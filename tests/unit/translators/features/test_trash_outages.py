@@ -53,6 +53,7 @@ async def outcome(vol):
 REMOVALS = {**LOSSES, "rmtree": lambda vol, path: vol.rmtree(posixpath.dirname(path))}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("edit", ["none", "through the volume", "out of band"])
 @pytest.mark.parametrize("loss", ["unlink", "rename", "rmtree", "rewrite"])
 async def test_trash_does_not_hide_edit_on_offline_replica(tmp_path, loss, edit):
@@ -94,6 +95,7 @@ class DisconnectsAtFop(Translator):
         return super().relay(fop, *args)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("loss", "at"), [("unlink", "rename"), ("rename", "link"), ("rename", "rename")])
 async def test_edit_survives_on_replica_disconnected_during_removal(tmp_path, loss, at):
     for name in "ab":
@@ -113,6 +115,7 @@ async def test_edit_survives_on_replica_disconnected_during_removal(tmp_path, lo
         assert ("/f", b"old") in await trashed_files(vol)
 
 
+@pytest.mark.slow
 async def test_trashes_of_replicas_that_were_used_separately_are_merged(tmp_path):
     for name in "ab":
         (tmp_path / name).mkdir()

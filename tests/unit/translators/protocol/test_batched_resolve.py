@@ -30,6 +30,7 @@ served = partial(path_hints.served, strict=True)
 # --- a strict pair of servers ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @both_backends
 def test_batched_resolve_costs_one_message_per_replica(backend, monkeypatch):
     async def main():
@@ -43,6 +44,7 @@ def test_batched_resolve_costs_one_message_per_replica(backend, monkeypatch):
     testing.run(main, 1, backend)
 
 
+@pytest.mark.slow
 @both_backends
 def test_rename_to_new_name_costs_two_messages_per_replica(backend, monkeypatch):
     async def main():
@@ -56,6 +58,7 @@ def test_rename_to_new_name_costs_two_messages_per_replica(backend, monkeypatch)
     testing.run(main, 1, backend)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_directory", [False, True])
 def test_rename_handles_destination_created_after_resolve(is_directory):
     async def main():
@@ -72,6 +75,7 @@ def test_rename_handles_destination_created_after_resolve(is_directory):
     testing.run(main, 1)
 
 
+@pytest.mark.slow
 @both_backends
 def test_concurrent_stats_are_batched_and_get_own_results(backend, monkeypatch):
     async def main():
@@ -92,6 +96,7 @@ def test_concurrent_stats_are_batched_and_get_own_results(backend, monkeypatch):
     testing.run(main, 1, backend)
 
 
+@pytest.mark.slow
 @both_backends
 @pytest.mark.parametrize("seed", range(6))
 def test_cancelled_caller_does_not_affect_rest_of_batch(seed, backend):
@@ -113,6 +118,7 @@ def test_cancelled_caller_does_not_affect_rest_of_batch(seed, backend):
     testing.run(main, seed, backend)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("behind", "ab")
 @pytest.mark.parametrize("change", ["written", "removed", "made", "replaced", "moved directory"])
 def test_replica_that_missed_other_clients_change_is_not_read(change, behind):
@@ -147,6 +153,7 @@ def test_replica_that_missed_other_clients_change_is_not_read(change, behind):
     testing.run(main, seed=1)
 
 
+@pytest.mark.slow
 def test_symlinks_and_overlong_paths_fall_back_to_lookups():
     async def main():
         async with served(testing.SimNetwork(1), "client") as [vol]:

@@ -71,6 +71,7 @@ async def until(holds: Callable[[], object]) -> None:
             await anyio.sleep(0.01)
 
 
+@pytest.mark.slow
 async def test_replacement_is_refused_while_client_uses_old_server(monkeypatch: pytest.MonkeyPatch) -> None:
     """That client's changes would not be journaled as missed by the new server, which would serve stale files."""
     async with servers(3) as (a, old, new), open_mirror(a, old) as overlooked:
@@ -87,6 +88,7 @@ async def test_replacement_is_refused_while_client_uses_old_server(monkeypatch: 
             await until(lambda: new.brick.image() == a.brick.image())
 
 
+@pytest.mark.slow
 async def test_open_file_uses_replaced_server_after_heal() -> None:
     async with servers(2) as (a, b), open_mirror(a, b) as vol, vol.open("/log", "ab") as log:
         afr = vol.graph.top

@@ -46,6 +46,7 @@ def client(
     )
 
 
+@pytest.mark.slow
 def test_many_files_are_healed_over_the_wire(backend: str) -> None:
     async def main() -> None:
         network, bricks = SimNetwork(1), [Memory("a"), Memory("b")]
@@ -70,6 +71,7 @@ def test_many_files_are_healed_over_the_wire(backend: str) -> None:
     run(main, 1, backend)
 
 
+@pytest.mark.slow
 def test_new_replica_is_refused_while_client_with_old_spec_runs(backend: str) -> None:
     """That client's changes would not be journaled as missed by the new replica, which would serve stale files."""
 
@@ -111,6 +113,7 @@ def test_replica_in_use_by_another_client_cannot_be_forgotten(backend: str) -> N
     run(main, 1, backend)
 
 
+@pytest.mark.slow
 def test_new_server_is_healed_after_dead_one_is_forgotten(backend: str) -> None:
     async def main() -> None:
         network, stores = SimNetwork(1), {name: MemoryStore() for name in "abc"}
@@ -136,6 +139,7 @@ def test_new_server_is_healed_after_dead_one_is_forgotten(backend: str) -> None:
     run(main, 1, backend)
 
 
+@pytest.mark.slow
 def test_restored_entries_are_reported_even_if_another_client_heals(backend: str) -> None:
     async def main() -> None:
         network, stores = SimNetwork(1), {"a": MemoryStore(), "b": MemoryStore()}
@@ -169,6 +173,7 @@ def test_restored_entries_are_reported_even_if_another_client_heals(backend: str
     run(main, 1, backend)
 
 
+@pytest.mark.slow
 def test_new_replica_is_accepted_if_running_clients_know_it(backend: str) -> None:
     async def main() -> None:
         network, bricks = SimNetwork(1), [Memory(name) for name in "abc"]
@@ -212,6 +217,7 @@ def reach(network: SimNetwork, names: str) -> None:
         network.cut("client", f"host-{name}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reachable", ["a", ""], ids=["sees the replacement", "partitioned from all"])
 def test_client_with_old_spec_quarantines_returning_replaced_server(backend: str, reachable: str) -> None:
     async def main() -> None:

@@ -5,6 +5,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 
 import anyio
 import attrs
+import pytest
 
 import volgraph
 from tests.support.protocol.simulated import PORT, both_backends
@@ -49,6 +50,7 @@ def over_both(host: str, network: SimNetwork) -> AbstractAsyncContextManager[Vol
     return volgraph.open(blame_mirror("mirror", replicas), seams=simulated(1, host, network))
 
 
+@pytest.mark.slow
 def test_mirror_of_served_mirrors_heals_after_partition(backend: str) -> None:
     async def main() -> None:
         network = SimNetwork(1)

@@ -70,6 +70,7 @@ async def test_default_paths_are_refused_on_windows(authority, monkeypatch, opti
     assert caught.value.errno == errno.EINVAL
 
 
+@pytest.mark.slow
 async def test_concurrent_large_transfers_work_over_tls(authority: Authority) -> None:
     data = os.urandom(3 << 20)
     async with serving(authority.options("server")) as server:
@@ -145,6 +146,7 @@ async def test_silent_server_is_diagnosed_hung_with_or_without_tls(authority: Au
         assert (problem.code, [remedy.host for remedy in problem.remedies]) == ("server-hung", ["127.0.0.1"])
 
 
+@pytest.mark.slow
 async def test_server_certificate_must_match_host(authority: Authority) -> None:
     options = authority.issue("elsewhere", "DNS:elsewhere.example")
     async with serving(options) as server:
@@ -153,6 +155,7 @@ async def test_server_certificate_must_match_host(authority: Authority) -> None:
             await volume.mkdir("/d")
 
 
+@pytest.mark.slow
 async def test_both_sides_reject_certificate_of_unknown_authority(
     authority: Authority, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -179,6 +182,7 @@ def indirect(authority: Authority) -> dict[str, str]:
     return {**options, "ca-list": authority.options("server")["ca-list"]}
 
 
+@pytest.mark.slow
 async def test_cert_depth_limits_the_chain_of_a_client(authority: Authority, indirect, caplog) -> None:
     async with serving(authority.options("server"), ssl_cert_depth=0) as server:
         await reason(client(server, indirect))
@@ -194,6 +198,7 @@ async def test_cert_depth_limits_the_chain_of_a_server(indirect) -> None:
             await volume.mkdir("/d")
 
 
+@pytest.mark.slow
 async def test_ssl_allow_admits_only_listed_certificate_names(authority: Authority) -> None:
     authority.issue("anna")
     async with serving(authority.options("server"), auth={}, ssl_allow={"brick": "anna"}) as server:
@@ -258,6 +263,7 @@ async def test_server_stops_cleanly_while_a_client_waits_for_a_lock(authority: A
                 await waiting
 
 
+@pytest.mark.slow
 async def test_strict_mirror_shares_its_data_through_a_relay(authority):
     accepting, connecting, data = authority.options("server"), authority.options("client"), os.urandom(1 << 18)
     async with serving(accepting) as a, serving(accepting) as b, serving(accepting) as c:

@@ -101,6 +101,7 @@ async def test_baseline_rejects_malformed_values_users_and_directories(kind: str
         assert (await state(bench.brick, gfid)).last is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 async def test_baselines_of_removed_files_are_pruned(
     mode: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -117,6 +118,7 @@ async def test_baselines_of_removed_files_are_pruned(
         assert database.execute("SELECT count(*) FROM files").fetchone()[0] <= 40
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 async def test_truncated_baseline_database_gives_no_wrong_baseline_and_recovers(mode: str, tmp_path: Path) -> None:
     async with running(tmp_path, mode) as bench:

@@ -47,6 +47,7 @@ async def leg(tree: Tree, shape: str, leaf: Memory) -> Translator:
     return served
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", ["local", "served", "proxy", "inner mirror", "distribute"])
 def test_mirrors_writes_are_stamped_before_and_after_reconnect(shape: str) -> None:
     async def scenario(tree: Tree) -> None:

@@ -31,6 +31,7 @@ async def fail_append(client, file, reaches):
 # --- locks ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stack", STACKS)
 @pytest.mark.parametrize("locked", ["/data", "/lock"])
 async def test_lock_holder_sees_write_that_its_read_replica_missed(stack, locked):
@@ -48,6 +49,7 @@ async def test_lock_holder_sees_write_that_its_read_replica_missed(stack, locked
             assert await data.pread(9, 0) == b"newer"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stack", STACKS)
 async def test_append_follows_append_that_the_read_replica_missed(stack):
     async with shared_mirror(stack) as shared:
@@ -61,6 +63,7 @@ async def test_append_follows_append_that_the_read_replica_missed(stack):
         assert await one.vol.read_bytes("/log") == b"123"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stack", STACKS)
 async def test_reader_without_lock_never_sees_the_hole_of_a_missed_append(stack):
     async with shared_mirror(stack) as shared:
@@ -103,6 +106,7 @@ async def test_lock_file_outlasts_a_cancelled_write_to_another_file():
 # --- unknown outcomes -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stack", STACKS)
 @pytest.mark.parametrize(("reaches", "offline"), [("a", ""), ("c", ""), ("a", "a"), ("a", "b"), ("c", "b")])
 async def test_failed_append_is_whole_or_absent(stack, reaches, offline):
@@ -121,6 +125,7 @@ async def test_failed_append_is_whole_or_absent(stack, reaches, offline):
         assert len(shared.versions("/log")) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stack", STACKS)
 @pytest.mark.parametrize(("locked", "wait"), [("/log", True), ("/log", False), ("/lock", True)])
 async def test_lock_holder_reads_the_settled_outcome(stack, locked, wait):
@@ -134,6 +139,7 @@ async def test_lock_holder_reads_the_settled_outcome(stack, locked, wait):
         assert await two.vol.read_bytes("/log") in WHOLE_OR_ABSENT
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("offline", ["", "c"])
 async def test_discarded_overwrite_is_not_taken_for_a_restored_file(offline):
     async with shared_mirror() as shared:
@@ -232,6 +238,7 @@ async def test_settling_a_sparse_file_skips_holes_and_finds_the_difference():
 # --- a reachable majority serves --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_write_uses_replicas_that_another_client_has_healed():
     async with shared_mirror() as shared:
         one, two = shared.clients
@@ -248,6 +255,7 @@ async def test_write_uses_replicas_that_another_client_has_healed():
         assert await one.vol.read_bytes("/f") == b"3"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay", [0, 0.001, 0.002, 0.005, 0.01])
 async def test_clients_replace_one_file_while_a_replica_is_stale(delay):
     async def replace(client, name):

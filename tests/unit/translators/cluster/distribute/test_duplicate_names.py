@@ -97,6 +97,7 @@ async def test_conflicting_link_file_is_not_reported_as_empty_version() -> None:
                 pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["00", "01"])
 async def test_resolving_link_file_conflict_keeps_both_versions(source: str) -> None:
     async with two_pairs() as (bench, vol, path):

@@ -71,6 +71,7 @@ def test_listing_reads_children_concurrently_without_lookups():
     testing.run(main, seed=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failing", range(3))
 def test_child_failure_after_first_page_fails_the_listing(failing):
     async def main():
@@ -82,6 +83,7 @@ def test_child_failure_after_first_page_fails_the_listing(failing):
     testing.run(main, seed=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [30, 500, 1100, 1500, 2000, 3000, 4000])
 def test_any_page_size_lists_entries_once_with_current_attributes(size):
     async def main():

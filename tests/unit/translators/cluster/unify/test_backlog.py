@@ -217,6 +217,7 @@ async def test_replayed_rmdir_keeps_stray_file() -> None:
         assert [text for text in placement_violations(disks) if "/empty" not in text] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 async def test_namespace_matches_model_under_random_outages(seed: int) -> None:
     rng, disks = Random(seed), Disks.blank(3)

@@ -89,6 +89,7 @@ async def test_failed_location_record_write_spares_close_and_is_healed(tmp_path:
         assert (await vol.stat("/new")).st_size == 4
 
 
+@pytest.mark.slow
 async def test_create_and_rename_recover_from_crash_at_any_step(tmp_path: Path) -> None:
     disk, states = HookedDisk(), list[Path]()
 
@@ -121,6 +122,7 @@ class FullOnWriteDisk(FailingDisk):
         return super().intercept(name, call, args, kwargs)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("code", "done"), [(errno.EIO, False), (errno.EIO, True), (errno.ENOSPC, False)])
 async def test_create_is_atomic_when_any_system_call_fails(tmp_path: Path, code: int, done: bool, monkeypatch) -> None:
     # An EIO starts a health check on another thread, which could take the fault that is meant for the next create.

@@ -151,6 +151,7 @@ async def reports_loss(vol: Volume) -> bool:
     return vol.status().has(Code.LOST_FILES)
 
 
+@pytest.mark.slow
 @local_and_shared
 @pytest.mark.parametrize("call", ["stat", "exists", "read_bytes"])
 async def test_missing_file_is_reported_from_the_call_that_meets_it_until_a_heal(call: str, shared: bool) -> None:

@@ -56,6 +56,7 @@ CHANGES: dict[str, tuple[Callable[[Any], Awaitable[object]], list[str]]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("change", "names"), CHANGES.values(), ids=CHANGES.keys())
 async def test_pool_survives_disk_failure_and_heals_it_on_return(tmp_path: Path, change, names) -> None:
     disk = DyingDisk()

@@ -72,6 +72,7 @@ async def assert_namespace_is_refused(spec: Unify) -> None:
         assert [each.line for each in health.commands if "volgraph adopt" in each.line]
 
 
+@pytest.mark.slow
 @pytest.mark.anyio
 async def test_restored_disk_is_quarantined_until_accepted(tmp_path: Path) -> None:
     await write(pool(tmp_path), x_a=b"a", x_b=b"old")
@@ -123,6 +124,7 @@ async def test_restored_namespace_can_be_rebuilt_once_emptied(tmp_path: Path) ->
         assert (sorted(await vol.listdir("/")), (await vol.health()).verdict) == (["x.a", "x.b"], "healthy")
 
 
+@pytest.mark.slow
 @pytest.mark.anyio
 @pytest.mark.parametrize("mirrored", [False, True])
 async def test_superseded_namespace_is_refused_and_removes_nothing(tmp_path: Path, mirrored: bool) -> None:
@@ -223,6 +225,7 @@ async def test_accept_refuses_second_route_to_same_disk(tmp_path: Path) -> None:
         assert (await vol.read_bytes("x.a"), (await vol.health()).verdict) == (b"on a", "healthy")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fate", ["die", "refuse", "lose", "down"])
 def test_interrupted_generation_advance_quarantines_nothing(fate: str) -> None:
     async def cut_at(at: int) -> bool:
@@ -284,6 +287,7 @@ def on_disk(root: Path) -> set[str]:
     return {path for path in paths if not path.startswith(".glusterfs")}
 
 
+@pytest.mark.slow
 @pytest.mark.anyio
 @pytest.mark.parametrize("edited", [True, False])
 async def test_stale_copy_under_old_name_is_adopted_as_separate_file(tmp_path: Path, edited: bool) -> None:
@@ -310,6 +314,7 @@ async def test_stale_copy_under_old_name_is_adopted_as_separate_file(tmp_path: P
     assert on_disk(tmp_path / "b") == {"scan.b"}
 
 
+@pytest.mark.slow
 @pytest.mark.anyio
 @pytest.mark.parametrize(("old", "link"), [("x.b", "y.b"), ("y.b", "x.b"), ("x.b", "d/y.b")])
 async def test_resolving_duplicate_applies_to_all_its_hard_links(tmp_path: Path, old: str, link: str) -> None:
@@ -332,6 +337,7 @@ async def test_resolving_duplicate_applies_to_all_its_hard_links(tmp_path: Path,
         assert await vol.read_bytes(link) == b"third"
 
 
+@pytest.mark.slow
 @pytest.mark.anyio
 @pytest.mark.parametrize("seed", range(8))
 async def test_check_moves_restored_disks_directories_to_current_paths(tmp_path: Path, seed: int) -> None:
@@ -358,6 +364,7 @@ async def test_check_moves_restored_disks_directories_to_current_paths(tmp_path:
     assert on_disk(tmp_path / "b") == current
 
 
+@pytest.mark.slow
 @pytest.mark.anyio
 @pytest.mark.parametrize("newer", ["disk", "mirror"])
 @pytest.mark.parametrize(("inbox", "keep"), [("m", "z"), ("z", "m")])
@@ -384,6 +391,7 @@ async def test_namespace_rebuild_prefers_newer_disks(tmp_path: Path, newer: str,
         await vol.rmdir(inbox)
 
 
+@pytest.mark.slow
 @pytest.mark.anyio
 @pytest.mark.parametrize("disk", ["with its files", "empty"])
 async def test_disk_moved_into_child_mirror_is_not_reported_missing(tmp_path: Path, disk: str) -> None:
@@ -447,6 +455,7 @@ async def replace(vol: Volume) -> None:
     await vol.write_bytes("x.b", b"new")
 
 
+@pytest.mark.slow
 @pytest.mark.anyio
 @pytest.mark.parametrize("change", [lambda vol: vol.write_bytes("x.b", b"new"), replace], ids=["edited", "replaced"])
 async def test_rebuilt_namespace_points_to_newer_duplicate(tmp_path: Path, change) -> None:
@@ -456,6 +465,7 @@ async def test_rebuilt_namespace_points_to_newer_duplicate(tmp_path: Path, chang
         assert await vol.read_bytes("x.b") == b"new"
 
 
+@pytest.mark.slow
 @pytest.mark.anyio
 @pytest.mark.parametrize("difference", ["mode or owner", "extended attributes"])
 async def test_duplicate_with_differing_attributes_needs_operator_decision(tmp_path: Path, difference: str) -> None:

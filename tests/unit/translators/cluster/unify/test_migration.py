@@ -41,6 +41,7 @@ async def with_second_disk(disks: Disks) -> None:
         await bench.find("d")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fate", FAILURES_AT)
 async def test_drain_failing_at_sampled_calls_loses_and_duplicates_nothing(fate: str) -> None:
     await fail_at_every(FAILURES_AT[fate], fate)

@@ -129,6 +129,7 @@ def fill(bench: Bench, number: int, left: int) -> None:
     brick.store.pages = brick.size_limit // PAGE - left
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scheduler", POLICIES)
 async def test_short_lived_clients_never_pick_a_full_disk(scheduler: str) -> None:
     disks = Disks.blank(3)

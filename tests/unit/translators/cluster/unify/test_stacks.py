@@ -109,6 +109,7 @@ AFTER = {
 }
 
 
+@pytest.mark.slow
 async def test_mirror_over_unify_and_unify_over_mirror_show_same_tree() -> None:
     for stack in (mirror_of_unifies, unify_of_mirrors):
         async with stack() as (bench, _, _):
@@ -117,6 +118,7 @@ async def test_mirror_over_unify_and_unify_over_mirror_show_same_tree() -> None:
             assert await bench.tree() == AFTER
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", ["right-names", "right-0", "right-1", "left-names", "left-0", "left-1"])
 async def test_mirror_of_unifies_survives_brick_outage_and_heals(lost: str) -> None:
     async with mirror_of_unifies() as (bench, children, mirror):
@@ -134,6 +136,7 @@ async def test_mirror_of_unifies_survives_brick_outage_and_heals(lost: str) -> N
         assert await bench.tree() == AFTER
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", ["names-a", "first-b", "second-a"])
 async def test_unify_of_mirrors_survives_brick_outage_and_heals(
     lost: str,
@@ -232,6 +235,7 @@ async def test_lock_on_unreplicated_brick_is_lost_when_it_restarts() -> None:
         await top.writev(bench.call, other, b"y", 0)
 
 
+@pytest.mark.slow
 @pytest.mark.both_loops
 @pytest.mark.parametrize("stack", [mirror_of_unifies, unify_of_mirrors])
 async def test_drain_above_or_below_mirror_keeps_concurrent_writes(

@@ -270,6 +270,7 @@ def on_simulated_time(test: Callable[[Cluster], Awaitable[None]], backend: str) 
     run(lambda: test(Cluster()), 1, backend)
 
 
+@pytest.mark.slow
 def test_added_brick_becomes_active_and_open_files_keep_locks(backend: str) -> None:
     async def test(cluster: Cluster) -> None:
         async with cluster.running(0, 1, 2), cluster.opened() as volume, cluster.opened() as other:
@@ -296,6 +297,7 @@ def test_added_brick_becomes_active_and_open_files_keep_locks(backend: str) -> N
     on_simulated_time(test, backend)
 
 
+@pytest.mark.slow
 def test_profile_follows_an_added_brick(backend: str) -> None:
     async def test(cluster: Cluster) -> None:
         async with cluster.running(0, 1, 2), cluster.opened() as volume:
@@ -325,6 +327,7 @@ def test_no_outage_is_logged_when_a_brick_is_added(backend: str, caplog: pytest.
     on_simulated_time(test, backend)
 
 
+@pytest.mark.slow
 def test_saved_spec_is_refreshed_at_open(backend: str) -> None:
     async def test(cluster: Cluster) -> None:
         async with cluster.running(0, 1, 2):
@@ -387,6 +390,7 @@ end-volume
 """
 
 
+@pytest.mark.slow
 def test_outer_mirror_reports_changes_by_other_cluster_clients(backend: str) -> None:
     async def test(cluster: Cluster) -> None:
         async with cluster.running(0, 1), cluster.opened() as other:
@@ -413,6 +417,7 @@ def test_outer_mirror_reports_changes_by_other_cluster_clients(backend: str) -> 
     on_simulated_time(test, backend)
 
 
+@pytest.mark.slow
 def test_outer_mirror_heals_blamed_file_created_by_other_client(backend: str) -> None:
     async def test(cluster: Cluster) -> None:
         async with cluster.running(0, 1), cluster.opened() as other:
@@ -445,6 +450,7 @@ def test_volume_identity_is_unchanged_by_added_brick(backend: str) -> None:
     on_simulated_time(test, backend)
 
 
+@pytest.mark.slow
 def test_outer_mirror_health_names_offline_cluster_brick(backend: str) -> None:
     async def test(cluster: Cluster) -> None:
         cluster.specs[b"photos"] = mirror_of(0, 1).replace("cluster/replicate", "cluster/distribute")
@@ -461,6 +467,7 @@ def test_outer_mirror_health_names_offline_cluster_brick(backend: str) -> None:
     on_simulated_time(test, backend)
 
 
+@pytest.mark.slow
 def test_outer_mirror_lists_reachable_files_of_partly_offline_cluster(backend: str) -> None:
     async def test(cluster: Cluster) -> None:
         async def second_brick() -> None:
@@ -485,6 +492,7 @@ def test_outer_mirror_lists_reachable_files_of_partly_offline_cluster(backend: s
     on_simulated_time(test, backend)
 
 
+@pytest.mark.slow
 def test_background_heal_logs_restored_entries(backend: str, caplog: pytest.LogCaptureFixture) -> None:
     async def test(cluster: Cluster) -> None:
         async with cluster.running(0, 1), cluster.opened() as other:
@@ -502,6 +510,7 @@ def test_background_heal_logs_restored_entries(backend: str, caplog: pytest.LogC
     on_simulated_time(test, backend)
 
 
+@pytest.mark.slow
 def test_client_follows_successive_brick_removals_and_additions(backend: str) -> None:
     async def test(cluster: Cluster) -> None:
         async with cluster.running(0, 1, 2), cluster.opened() as volume:
@@ -587,6 +596,7 @@ def test_changed_spec_may_not_use_local_storage(backend: str) -> None:
     on_simulated_time(test, backend)
 
 
+@pytest.mark.slow
 def test_tls_brick_is_found_through_plaintext_portmap(backend: str, tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     authority.issue("server", "DNS:server")
@@ -619,6 +629,7 @@ def test_tls_brick_is_found_through_plaintext_portmap(backend: str, tmp_path: Pa
     on_simulated_time(test, backend)
 
 
+@pytest.mark.slow
 def test_read_only_volume_is_reported_with_gluster_command(backend: str) -> None:
     async def test(cluster: Cluster) -> None:
         cluster.bricks = [ReadOnly(f"brick{number}", [Memory("disk")], read_only=number != 2) for number in range(3)]

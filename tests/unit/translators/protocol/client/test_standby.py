@@ -84,6 +84,7 @@ def isolate_from_leaves(site: Site) -> None:
         site.network.partition("first", leaf)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", [kill, freeze, isolate_from_leaves])
 @pytest.mark.expires_leases
 def test_standby_takes_over_open_file(fault: Callable[[Site], None]) -> None:

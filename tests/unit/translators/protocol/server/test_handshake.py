@@ -168,6 +168,7 @@ async def flood(world: ServedBrick, greeting: bytes) -> None:
         await anyio.sleep(0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("greeting", [b"", b"\x80"])
 def test_flood_does_not_keep_out_a_client(backend: str, monkeypatch: pytest.MonkeyPatch, greeting: bytes) -> None:
     monkeypatch.setattr(server_module, "CONNECTIONS_MAX", 16)

@@ -101,6 +101,7 @@ async def assert_granted_after(seconds, *args, **options):
     assert anyio.current_time() - began >= seconds
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wait", [True, False], ids=["waiting", "polling"])
 @pytest.mark.parametrize("kind", ["inodelk", "entrylk", "fcntl"])
 @pytest.mark.parametrize("stack", ["brick", "afr", "unify", "two hops", "served replicas"])
@@ -118,6 +119,7 @@ async def test_only_silent_holder_of_wanted_lock_is_disconnected(stack, kind, wa
         assert server.clients == 2
 
 
+@pytest.mark.slow
 @pytest.mark.both_loops
 @pytest.mark.parametrize(("kind", "seconds"), [("inodelk", LEASE), ("fcntl", GRACE)])
 async def test_lock_waiter_waits_one_lease_for_all_replicas(kind, seconds):

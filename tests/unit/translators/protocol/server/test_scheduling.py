@@ -213,6 +213,7 @@ def test_unread_replies_apply_backpressure(backend: str, monkeypatch: pytest.Mon
     run_with_server(test, backend)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [0, 0.01])
 def test_client_throttles_burst_below_server_buffer_limit(
     backend: str, seconds: float, monkeypatch: pytest.MonkeyPatch

@@ -167,6 +167,7 @@ def test_asynchronously_opened_fd_is_released(backend: str, fop: str) -> None:
     run_with_server(test, backend)
 
 
+@pytest.mark.slow
 def test_oversized_read_is_shortened_and_oversized_write_refused(backend: str) -> None:
     async def test(world: ServedBrick) -> None:
         async with world.connected() as (_, client):

@@ -2,6 +2,8 @@
 
 import random
 
+import pytest
+
 from volgraph.translators.protocol.wire.xdr import REUSED_MAX, REUSED_MIN, Records, mark
 
 
@@ -11,6 +13,7 @@ def received(records, body, piece=50_000):
     return record
 
 
+@pytest.mark.slow
 def test_retained_record_is_not_overwritten_by_buffer_reuse():
     rng, records, kept = random.Random(1), Records(), []
     for _ in range(100):

@@ -1,5 +1,6 @@
 """Sparse contents against a plain bytearray."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -43,6 +44,7 @@ def apply(step: str, offset: int, length: int, number: int, contents: SparseByte
     assert contents.read(offset, length) == plain[offset : offset + length]
 
 
+@pytest.mark.slow
 @given(st.lists(steps, max_size=12))
 def test_sparse_bytes_match_bytearray_model(given: list[Step]) -> None:
     contents, plain = SparseBytes(), bytearray()
@@ -57,6 +59,7 @@ def test_sparse_bytes_match_bytearray_model(given: list[Step]) -> None:
         assert contents.read(0, 1 << 20) == plain
 
 
+@pytest.mark.slow
 @given(st.lists(steps, max_size=8), offsets)
 def test_next_data_and_next_hole_stay_in_bounds_skipping_zeros(given: list[Step], offset: int) -> None:
     contents, plain = SparseBytes(), bytearray()
@@ -71,6 +74,7 @@ def test_next_data_and_next_hole_stay_in_bounds_skipping_zeros(given: list[Step]
     assert data is None or offset <= data < contents.size
 
 
+@pytest.mark.slow
 @given(st.lists(steps, max_size=8), st.lists(steps, max_size=8))
 def test_sparse_copy_is_unaffected_by_later_changes(before: list[Step], after: list[Step]) -> None:
     contents, plain = SparseBytes(), bytearray()

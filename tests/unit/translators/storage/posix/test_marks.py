@@ -128,6 +128,7 @@ async def ask(brick, key, value=1, call=HEALER):
 # --- what is marked ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @in_both_modes
 @pytest.mark.parametrize("io_mode", ["inline", "worker"])
 async def test_only_changed_copies_are_unverified(site, mode, io_mode):
@@ -320,6 +321,7 @@ def over_fuse(site, monkeypatch):
     monkeypatch.setattr("volgraph.translators.storage.posix.lifecycle.may_hang", lambda *_: True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "cause", [without_line, without_file, copied, rolled_back, with_option, without_handles, over_fuse]
 )

@@ -35,6 +35,7 @@ def directory() -> Iterator[Path]:
 both_backends = pytest.mark.parametrize("backend", ["asyncio", "trio"])
 
 
+@pytest.mark.slow
 @both_backends
 def test_unprivileged_brick_keeps_gfids_and_counters_for_any_mode(directory: Path, backend: str) -> None:
     async def scenario(directory: Path) -> None:
@@ -159,6 +160,7 @@ def test_widened_mode_is_restored_at_next_start_after_failed_chmod(directory: Pa
     as_user("asyncio", scenario, directory)
 
 
+@pytest.mark.slow
 @needs_root
 @both_backends
 def test_file_of_another_owner_is_adopted_without_hard_link(directory: Path, backend: str) -> None:
@@ -207,6 +209,7 @@ def test_unprivileged_user_gets_conversion_hint_for_xattr_brick(directory: Path)
     as_user("asyncio", scenario, directory)
 
 
+@pytest.mark.slow
 @both_backends
 def test_fsync_works_after_brick_root_becomes_unsearchable(directory: Path, backend: str) -> None:
     """An open brick keeps working when its user changes the modes of its files."""

@@ -233,6 +233,7 @@ def test_brick_with_unwritable_sidecar_opens_read_only(owned_directory: Path, ba
     as_user(backend, scenario, owned_directory)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not AS_ROOT or shutil.which("unshare") is None, reason="NOT RUN: needs root, and unshare")
 async def test_cli_lists_read_only_mount_and_reports_it_degraded(tmp_path: Path) -> None:
     brick = tmp_path / "brick"

@@ -62,6 +62,7 @@ def after_reboot() -> Seams:
     return seams
 
 
+@pytest.mark.slow
 async def test_brick_in_use_is_refused_naming_the_owner_pid(tmp_path: Path) -> None:
     process = holder(tmp_path)
     try:

@@ -61,6 +61,7 @@ def owned_by_root(directories: list[Path]) -> list[str]:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", ["the user", "root"])
 def test_users_mirror_stays_usable_after_root_writes_to_it(directories: list[Path], first: str) -> None:
     """With 30 files, root creates many new handle directories."""
@@ -77,6 +78,7 @@ def test_users_mirror_stays_usable_after_root_writes_to_it(directories: list[Pat
     assert use_as_user(directories) == "r" * 30
 
 
+@pytest.mark.slow
 def test_root_chowns_root_owned_metadata_back_to_brick_owner(directories: list[Path]) -> None:
     use_as_user(directories)
     for directory in directories:

@@ -61,6 +61,7 @@ async def test_each_nesting_level_has_its_own_dirty_key() -> None:
         assert keys == ["trusted.afr.dirty", "trusted.afr.dirty", "trusted.afr.top.dirty"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("offline", [[0], [3], [0, 1], [0, 2], [1, 2, 3], [0, 1, 2]])
 async def test_one_online_leaf_serves_and_later_heals_the_rest(offline: list[int]) -> None:
     async with binary_tree() as bench:
@@ -195,6 +196,7 @@ async def split_right_pair(bench: Bench) -> Fd:
     return fd
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("then", ["nothing", "a write"])
 async def test_inner_data_split_brain_is_healed_from_good_pair(then: str) -> None:
     async with binary_tree() as bench:
@@ -322,6 +324,7 @@ async def test_inner_split_brain_holding_unique_write_is_not_overwritten() -> No
         assert contents == [b"two.", b"two.", b"two.", b"one."]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fop", range(0, 95, 5))
 async def test_inner_split_brain_heal_can_resume_after_any_fop(fop: int) -> None:
     """Until the next heal completes it, the file is read from the other pair."""

@@ -169,6 +169,7 @@ async def test_write_on_one_current_and_one_stale_copy_fails_with_the_error_of_t
             await bench.top.writev(bench.call, fd, b"4", 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fop", ["fsync", "flush"])
 async def test_sync_on_one_current_and_one_stale_copy_fails(fop):
     """The flush stands for the sync before the post-op."""
@@ -351,6 +352,7 @@ async def files_of(vol):
 shapes = pytest.mark.parametrize("shape", ["flat", "tree", "pools"])
 
 
+@pytest.mark.slow
 @shapes
 @pytest.mark.parametrize(("change", "saved"), [(append, {"f.conflict": b"12"}), (replace, {})])
 async def test_resolve_recovers_the_last_change_if_the_survivors_blame_each_other(shape, change, saved):
@@ -363,6 +365,7 @@ async def test_resolve_recovers_the_last_change_if_the_survivors_blame_each_othe
         assert await vol.read_bytes("/f") == b"1234"
 
 
+@pytest.mark.slow
 @shapes
 @pytest.mark.parametrize("change", [append, replace])
 async def test_return_of_the_third_replica_recovers_the_last_change(shape, change):
@@ -386,6 +389,7 @@ async def test_write_to_survivors_that_blame_each_other_names_resolve():
         assert contents(bench, fd) == [b"123", b"12", b"123"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("shape", "accepted"), [("flat", ["c"]), ("tree", ["c0", "c"]), ("pools", ["c"])])
 async def test_replacement_recovers_a_volume_whose_second_survivor_lost_power(shape, accepted):
     async with stored_volume(sites := Sites(shape)) as vol:

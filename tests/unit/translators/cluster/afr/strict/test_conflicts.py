@@ -119,6 +119,7 @@ async def flag_as_partial(s, name, path):
     xattrs[RECORD_KEY] = Record.unpack(xattrs[RECORD_KEY])._replace(partial=True).pack()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_replaced", [False, True])
 @pytest.mark.parametrize("data", [b"acknowledged", b""])
 async def test_status_recommends_the_partial_copy_of_the_newest_term(data, is_replaced):

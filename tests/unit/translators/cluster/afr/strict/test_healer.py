@@ -130,6 +130,7 @@ async def test_status_and_background_heal_leave_live_eager_lock_alone():
             assert all(map(writer.top.eager_locks.is_open, dirty))
 
 
+@pytest.mark.slow
 async def test_keeper_recovers_and_sweeps_after_lost_client():
     async with shared_mirror(strict_writes=True, self_heal_daemon=True) as shared:
         lost, keeper = shared.clients
@@ -156,6 +157,7 @@ async def test_parked_objects_are_counted_but_healthy():
         await s.assert_converged()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("losers", "offline"), [("a", ""), ("ab", ""), ("abc", ""), ("a", "c"), ("ab", "c")])
 async def test_bricks_are_trusted_again_after_power_loss(losers, offline):
     async with strict_volume() as s:
@@ -187,6 +189,7 @@ async def test_eject_is_refused_while_replica_is_needed():
             await members.prepare_eject("a")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["outages", "power loss"])
 async def test_outer_mirror_never_applies_its_rules_to_a_strict_one(fault, monkeypatch):
     inspect, inspected = HealContext.inspect, set()

@@ -54,6 +54,7 @@ async def mirror():
         yield Mirror(vol, disks)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fop", "count"), [("setattr", 1), *(("xattrop", count) for count in range(1, 5))])
 def test_strict_reads_never_go_backwards_after_interrupted_chmod(fop, count):
     async def main():
@@ -71,6 +72,7 @@ def test_strict_reads_never_go_backwards_after_interrupted_chmod(fop, count):
     run(main, seed=1)
 
 
+@pytest.mark.slow
 @every_xattrop
 def test_three_interrupted_chmods_leave_no_split_brain(count):
     async def main():
@@ -86,6 +88,7 @@ def test_three_interrupted_chmods_leave_no_split_brain(count):
     run(main, seed=1)
 
 
+@pytest.mark.slow
 @every_xattrop
 def test_term_stored_on_one_replica_is_not_reused(count):
     async def main():
@@ -101,6 +104,7 @@ def test_term_stored_on_one_replica_is_not_reused(count):
     run(main, seed=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_interrupted_heal_spoils_at_most_one_copy(seed):
     async def main():

@@ -61,6 +61,7 @@ async def create_before_each(vol, number):
     await vol.rename(f"/d/new{number}", f"/m/new{number}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("replicas", ["ab", "abc"])
 @pytest.mark.parametrize(
     ("move", "syncs"),
@@ -126,6 +127,7 @@ async def test_new_directory_recovers_with_the_intent_of_a_destroyed_one():
         await s.assert_converged()
 
 
+@pytest.mark.slow
 async def test_client_that_falls_silent_after_a_move_delays_no_reader():
     async with servers() as cluster:
         mover, reader = await cluster.clients("xy")
@@ -140,6 +142,7 @@ async def test_client_that_falls_silent_after_a_move_delays_no_reader():
         await cluster.converge()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("replicas", ["ab", "abc"])
 async def test_two_workers_claim_each_job_once(replicas):
     async def work(volume, worker):

@@ -34,6 +34,7 @@ async def test_copy_from_first_attempt_is_stale_after_missing_a_write():
         assert await s.vol.read_bytes("/f") == b"acknowledged"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("metadata", ["sidecar", "auto"])
 @pytest.mark.linux
 async def test_file_with_contents_is_created_at_the_second_attempt(tmp_path, metadata):

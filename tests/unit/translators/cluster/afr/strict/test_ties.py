@@ -49,6 +49,7 @@ async def assert_stays_a_conflict(s):
     assert "conflicts" in await s.codes()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "damage", "has_copy", "expected"),
     [
@@ -75,6 +76,7 @@ async def test_tie_is_saved_and_completes_the_sink(name, damage, has_copy, expec
         await s.assert_converged()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("decision", ["resolve", "discard"])
 async def test_conflict_outlasts_an_outage_that_makes_all_copies_equal(decision):
     async with strict_volume() as s:
@@ -164,6 +166,7 @@ async def test_repeated_heals_save_a_tie_once():
         assert len(saved(s)) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", "ab")
 async def test_sink_gets_the_longer_of_two_current_copies(name):
     async with strict_volume() as s:
@@ -190,6 +193,7 @@ async def test_majority_of_current_copies_supplies_the_sink_and_repairs_the_lose
         await s.assert_converged()
 
 
+@pytest.mark.slow
 async def test_recovery_for_a_write_records_a_tie_among_a_minority():
     async with strict_volume(new_stores("abcde")) as s:
         await leave_stale(s, "de")

@@ -23,6 +23,7 @@ async def reported(s):
 # --- while the replica is online --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("addition", ADDITIONS)
 @pytest.mark.parametrize(("replicas", "limited"), [("abc", "a"), ("abc", "c"), ("abc", "bc"), ("ab", "a"), ("ab", "b")])
 async def test_refused_entry_fails_and_leaves_nothing_behind(replicas, limited, addition):
@@ -64,6 +65,7 @@ async def test_creation_under_an_intent_is_undone():
         assert s.tree("a") == s.tree("c") == s.tree("b")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["/d/e/h", "/d/other"])
 @pytest.mark.parametrize("replicas", ["bc", "abc"])
 async def test_refused_rename_keeps_the_file_that_it_would_replace(replicas, source):
@@ -77,6 +79,7 @@ async def test_refused_rename_keeps_the_file_that_it_would_replace(replicas, sou
             assert (s.tree(name)[source], s.tree(name)["/d/g"]) == (b"source", b"old")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("replicas", ["bc", "abc"])
 async def test_refusals_do_not_fail_concurrent_changes(replicas):
     def slow(brick):
@@ -112,6 +115,7 @@ async def test_refused_name_does_not_cost_its_directory_the_redundancy():
 # --- after an outage --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("addition", ADDITIONS)
 @pytest.mark.parametrize("replicas", ["ac", "abc"])
 async def test_entry_from_an_outage_is_named_until_it_is_renamed_or_removed(replicas, addition):
@@ -136,6 +140,7 @@ async def test_entry_from_an_outage_is_named_until_it_is_renamed_or_removed(repl
         assert all(UNSTORABLE_KEY not in each.xattrs for each in stores["c"].inodes.values())
 
 
+@pytest.mark.slow
 async def test_entries_of_a_large_directory_are_named_in_turn():
     async with limited_volume(new_stores(), "c") as s:
         await s.cut("c")

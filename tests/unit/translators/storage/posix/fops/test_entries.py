@@ -327,6 +327,7 @@ async def test_directories_nested_deeper_than_symlink_limit_are_reachable(tmp_pa
         assert await bench.read(file) == b"x"
 
 
+@pytest.mark.slow
 async def test_directory_fd_cache_is_bounded(tmp_path: Path, mode: str) -> None:
     count = 300
     async with running(tmp_path, mode) as bench:

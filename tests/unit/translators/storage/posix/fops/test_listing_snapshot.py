@@ -1,5 +1,6 @@
 """`ListingSnapshot`, which stores the names of one listing in a single string."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -9,6 +10,7 @@ names = st.binary(min_size=1, max_size=255).filter(lambda name: not {0, ord("/")
 listings = st.dictionaries(names, st.sampled_from([0, 4, 8, 10]), max_size=50)
 
 
+@pytest.mark.slow
 @given(listings, st.integers(0, 60))
 def test_listing_snapshot_yields_sorted_entries_from_any_offset(listing: dict[bytes, int], number: int) -> None:
     assert list(ListingSnapshot(listing.items()).behind(number)) == sorted(listing.items())[number:]

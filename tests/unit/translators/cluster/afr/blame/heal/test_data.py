@@ -107,6 +107,7 @@ def mirror_of(directories: list[Path]) -> AbstractContextManager[VolumeSync]:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(host.geteuid() != 0, reason="capabilities are for root")
 @pytest.mark.parametrize("missed", [(1, 0, 0), (0, 1, 0), (1, 1, 0)], ids=["data", "metadata", "both"])
 def test_heal_preserves_capabilities_and_setuid_bits(tmp_path: Path, missed: tuple[int, int, int]) -> None:

@@ -77,6 +77,7 @@ async def names_seen(bench: Bench) -> dict[str, Gfid]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strict", [False, True], ids=["", "strict"])
 @pytest.mark.parametrize("offline", [False, True], ids=["took the change", "missed the change"])
 @pytest.mark.parametrize("change", [remove, rename, replace, move, remove_directory, rename_twice])

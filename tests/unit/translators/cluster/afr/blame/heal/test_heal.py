@@ -157,6 +157,7 @@ async def reconnect_with_failing_source(one: MirrorClient, failing_fop: str) -> 
     assert not one.alike
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", nightly_except(BACKENDS, ci=["asyncio"]))
 @pytest.mark.parametrize("failing_fop", ["getxattr", "readdir"])
 def test_background_healer_reports_error_and_retries_with_backoff(failing_fop: str, backend: str) -> None:
@@ -179,6 +180,7 @@ def test_background_healer_reports_error_and_retries_with_backoff(failing_fop: s
     run(main, seed=0, backend=backend)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_reconnect_triggers_immediate_heal_despite_backoff(backend: str) -> None:
     async def main() -> None:

@@ -75,6 +75,7 @@ async def test_heal_skips_checksums_when_all_blocks_differ() -> None:
         assert bench.fops_since(began)[1].count("rchecksum") < BLOCKS
 
 
+@pytest.mark.slow
 @pytest.mark.both_loops
 @pytest.mark.parametrize("block", [0, 3, 7, 9], ids=["copied already", "being copied", "not yet copied", "past EOF"])
 @pytest.mark.usefixtures("unlock_after_each_block")
@@ -103,6 +104,7 @@ async def test_client_write_during_heal_is_preserved(block: int) -> None:
         assert bytes(data) == b"by another client"
 
 
+@pytest.mark.slow
 @pytest.mark.both_loops
 @pytest.mark.usefixtures("unlock_after_each_block")
 async def test_heal_preserves_concurrent_write_that_source_missed() -> None:
@@ -155,6 +157,7 @@ async def test_heal_tolerates_concurrent_unlink_and_releases_locks() -> None:
         assert not lock_count(one)
 
 
+@pytest.mark.slow
 @pytest.mark.both_loops
 @pytest.mark.parametrize("connects", [True, False])
 @pytest.mark.usefixtures("unlock_after_each_block")

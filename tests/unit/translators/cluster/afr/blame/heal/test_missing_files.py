@@ -120,6 +120,7 @@ async def test_heal_preserves_blame_of_replica_omitted_from_spec(tmp_path: Path)
     assert (tmp_path / "c" / "new").read_bytes() == b"new"
 
 
+@pytest.mark.slow
 async def test_all_kinds_of_small_files_heal_identically_on_posix(tmp_path: Path) -> None:
     """Covers files that fit into one `mknod` and files that do not."""
     for name in "ab":

@@ -72,6 +72,7 @@ def healed_alone(monkeypatch):
     return gfids
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("old", [b"old", None])
 @pytest.mark.parametrize("stale", [THIRD, PAIR])
 async def test_nested_mirror_heals_small_files_in_batches(stale, old, healed_alone):
@@ -81,6 +82,7 @@ async def test_nested_mirror_heals_small_files_in_batches(stale, old, healed_alo
         assert not healed_alone
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("versions", [(b"one", b"two"), (b"new", b"two"), (b"", b"two")])
 async def test_inner_split_brain_in_a_batch_is_healed_from_above(versions, healed_alone):
     async with nested(PAIR) as bench:
@@ -90,6 +92,7 @@ async def test_inner_split_brain_in_a_batch_is_healed_from_above(versions, heale
         assert gfid in healed_alone
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("old", [b"old", None])
 @pytest.mark.parametrize("versions", [(b"one", b"two"), (b"", b"two"), (b"one", b"")])
 async def test_inner_split_brain_in_a_batch_is_not_a_source(old, versions, healed_alone):

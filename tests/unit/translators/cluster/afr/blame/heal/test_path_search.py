@@ -51,6 +51,7 @@ async def test_slow_walk_logs_gfid_first_and_path_later(caplog):
         assert caplog.messages[1:] == [f"mirror: <gfid:{gfid.text}> is /f"]
 
 
+@pytest.mark.slow
 async def test_trickle_of_nameless_files_is_logged_promptly_with_few_walks(caplog, walks):
     async with mirror() as bench:
         for second in range(25 * WALK_SECONDS):

@@ -261,6 +261,7 @@ async def test_outer_mirror_heals_write_lost_by_mirror_below_unify() -> None:
         await check_healed(bench, pair, top)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loser", [2, 3], ids=["a child", "the namespace"])
 async def test_unify_is_suspect_if_any_of_its_bricks_is(loser: int) -> None:
     async with unify_below_a_mirror() as (bench, pair, top):

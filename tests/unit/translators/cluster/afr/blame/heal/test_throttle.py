@@ -3,6 +3,7 @@
 from collections.abc import Awaitable, Callable
 
 import anyio
+import pytest
 
 import volgraph
 from tests.support.rules import blame_mirror
@@ -54,6 +55,7 @@ def test_throttled_heal_keeps_rate_without_blocking_writers() -> None:
     assert max(waited) < 0.5
 
 
+@pytest.mark.slow
 def test_heal_reports_progress_within_large_file() -> None:
     seen = list[HealProgress]()
 
@@ -83,6 +85,7 @@ def test_heal_reports_progress_within_large_file() -> None:
     assert seen[-1].bytes > 8 * MIB
 
 
+@pytest.mark.slow
 def test_scrub_progress_excludes_interleaved_single_file_heals() -> None:
     """A scrub yields to one other heal before each object that it compares."""
     done = list[int]()

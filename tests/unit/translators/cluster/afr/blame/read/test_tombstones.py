@@ -25,6 +25,7 @@ from volgraph.translators import Afr, Memory, Posix
 from volgraph.translators.storage.strict.parking import NAMED_ONLY_KEY, Request
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("count", "options"),
     [
@@ -41,6 +42,7 @@ def test_every_fop_on_a_removed_tree_fails_with_estale(count, options):
     scenarios.removed_tree_is_stale_by_gfid(count, **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("missed", ["write", "rename", "symlink rename"])
 @pytest.mark.parametrize("strict", [False, True])
 def test_upper_heal_does_not_restore_removed_object(missed, strict):
@@ -51,6 +53,7 @@ def test_xattrop_of_zeros_blames_no_replica():
     scenarios.xattrop_of_zeros_blames_no_replica()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fop", ["lookup", "setxattr", "inodelk", "open", "truncate", "link", "writev", "mkdir"])
 def test_second_client_that_saw_no_outage_gets_estale(fop):
     async def main():
@@ -73,6 +76,7 @@ def test_second_client_that_saw_no_outage_gets_estale(fop):
     run(main, seed=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fop", "is_file"), [(fop, True) for fop in FILE_FOPS] + [(fop, False) for fop in DIRECTORY_FOPS]
 )

@@ -43,12 +43,14 @@ def test_stamp_rules_out_edit_only_for_unchanged_journaled_file(facts, expected)
     assert stamp_rules_out_edit(**{**usual, "may_be_newer": False, **facts}) is expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", [remove, overwrite, replace])
 @pytest.mark.parametrize("depth", [1, 2])
 def test_briefly_slow_server_resurrects_nothing(depth, change):
     scenarios.slow_server_does_not_resurrect_old_data(depth, change)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", [remove, overwrite, replace])
 @pytest.mark.parametrize("depths", [(0, 0), (0, 0, 0), (1, 1)])
 def test_frozen_servers_late_write_is_not_treated_as_edit(depths, change):
@@ -67,6 +69,7 @@ def test_frozen_servers_late_write_is_not_treated_as_edit(depths, change):
     run(main, seed=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("leaf", ["n00", "n01"])
 def test_inner_mirror_counts_as_unedited_only_if_all_replicas_do(leaf):
     scenarios.inner_mirror_reports_unchanged_only_if_all_replicas_do(leaf)
@@ -76,6 +79,7 @@ def test_edit_on_offline_replica_survives_removal():
     scenarios.edit_on_offline_replica_survives_unlink()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("verify", [False, True])
 @pytest.mark.parametrize("through", ["its server", "another instance"])
 def test_write_bypassing_outer_mirror_counts_as_edit(through, verify):

@@ -193,6 +193,7 @@ def test_lock_waiter_holds_nothing_on_reconnected_replica(copies: int, backend: 
     run(main, 0, backend)
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_every_contending_client_eventually_gets_the_lock() -> None:
     async with mirror_clients(3, clients=3) as (one, two, three):

@@ -35,6 +35,7 @@ async def is_refused(bench: Bench, fd: Fd) -> bool:
     return errors == {errno.EIO}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("listed_first", [False, True])
 @pytest.mark.parametrize(("winner", "refused", "expected"), [("b0", True, b"first"), ("b1", False, b"!econd")])
 async def test_open_fd_survives_resolution_only_if_its_version_wins(

@@ -31,6 +31,7 @@ from volgraph.translators.cluster.afr.mirror.locks.forwarded import HANDOVER_SEC
 # --- rolling outages -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.parametrize("copies", [2, 3])
 def test_lock_is_reacquired_on_each_reconnected_replica(copies: int, backend: str) -> None:
@@ -237,6 +238,7 @@ async def test_lost_lock_request_is_retried_in_background() -> None:
 # --- many locks, several owners, and errors --------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_hundreds_of_locked_ranges_are_reacquired_after_reconnect() -> None:
     async with mirror_clients(3, clients=1) as (one,):
@@ -253,6 +255,7 @@ async def test_hundreds_of_locked_ranges_are_reacquired_after_reconnect() -> Non
         assert len(one.afr.application_locks.held) == 1
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_locks_on_hundreds_of_files_are_reacquired_after_reconnect() -> None:
     async with mirror_clients(3, clients=1) as (one,):

@@ -19,6 +19,7 @@ from volgraph.translators.storage.memory import Memory, MemoryStore
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [2, 3])
 async def test_replaced_disk_is_resynced_after_accept(count: int) -> None:
     stores = await populated_stores(count)
@@ -57,6 +58,7 @@ async def test_background_healer_resyncs_accepted_replica() -> None:
         assert bench.images_equal()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("done", range(8))
 async def test_interrupted_accept_can_be_repeated(done: int) -> None:
     stores = await populated_stores(3)

@@ -34,6 +34,7 @@ async def with_a_newer_copy_forgotten() -> list[MemoryStore]:
     return stores
 
 
+@pytest.mark.slow
 async def test_newer_files_on_forgotten_replica_become_conflicts_on_accept() -> None:
     stores = await with_a_newer_copy_forgotten()
     async with mirror_of_stores(stores) as bench:

@@ -47,6 +47,7 @@ async def used() -> list[MemoryStore]:
     return stores
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("forgotten", range(COUNT))
 async def test_client_tolerates_outage_after_another_client_forgets_a_replica(forgotten: int) -> None:
     stores = await used()
@@ -70,6 +71,7 @@ async def test_client_tolerates_outage_after_another_client_forgets_a_replica(fo
         assert await bench.read("f") == b"after"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("forgotten", range(COUNT))
 async def test_rollback_is_detected_after_another_replica_is_forgotten(forgotten: int) -> None:
     stores = await used()
@@ -85,6 +87,7 @@ async def test_rollback_is_detected_after_another_replica_is_forgotten(forgotten
         assert await bench.read("f") == b"today"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("forgotten", range(COUNT))
 async def test_forgotten_and_reaccepted_replica_is_admitted_with_all_others(forgotten: int) -> None:
     stores = await used()

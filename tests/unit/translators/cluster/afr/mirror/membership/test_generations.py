@@ -67,6 +67,7 @@ async def write_and_exit(stores: Sequence[MemoryStore], data: bytes, off: Sequen
 # --- restored replicas are quarantined -------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [2, 3])
 @pytest.mark.parametrize("slot", [0, 1])
 async def test_restored_replica_is_quarantined_until_accepted(count: int, slot: int) -> None:
@@ -181,6 +182,7 @@ async def test_solo_writes_on_restored_replica_do_not_hide_rollback() -> None:
         assert bench.images_equal()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("generation_numbers", [1, 2, 3, 5])
 @pytest.mark.parametrize("first_back", ["with both", "with the third"])
 async def test_writes_with_stale_third_replica_do_not_hide_rollback(generation_numbers: int, first_back: str) -> None:
@@ -206,6 +208,7 @@ async def test_writes_with_stale_third_replica_do_not_hide_rollback(generation_n
         assert bench.images_equal()
 
 
+@pytest.mark.slow
 async def test_alternating_outages_are_not_mistaken_for_rollback() -> None:
     stores = await populated_stores(3)
     for pair in itertools.product([(), (0,), (1,), (2,)], repeat=2):
@@ -272,6 +275,7 @@ async def test_backup_predating_peer_replacement_is_quarantined() -> None:
         assert bench.images_equal()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restored", [False, True])
 @pytest.mark.parametrize("fate", ["forgotten", "replaced", "forgotten and replaced"])
 async def test_reaccepted_disk_keeps_data_that_restored_replica_never_had(fate: str, restored: bool) -> None:

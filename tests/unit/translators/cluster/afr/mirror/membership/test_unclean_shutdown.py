@@ -94,6 +94,7 @@ async def test_write_reaches_suspect_but_must_succeed_on_trusted_replica() -> No
         assert caught.value.errno == errno.ENOSPC
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loser", [0, 1, 2])
 async def test_full_heal_repairs_suspect_replica_and_clears_flag(loser: int) -> None:
     stores = await with_a_loss(3, loser)
