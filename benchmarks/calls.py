@@ -1,4 +1,4 @@
-"""The tables `local` and `put`: the recommended mirror and its peers, in rotating turns, with real syncs."""
+"""The tables `local` and `put`: the strict mirror and its peers, in rotating turns, with real syncs."""
 
 import subprocess
 import time
@@ -186,7 +186,7 @@ def local(scale: Scale, baseline: Path | None = None, loop: str = "uvloop") -> l
     ours = partial(LocalMirror, loop=loop)
     peers = {GLUSTER: LocalGluster, FLOOR: Floor}
     settings = [Setting("memory", IN_MEMORY, ours, peers), Setting("disk", disk, ours, peers)]
-    about = f"the recommended mirror of three local bricks, in memory and on {file_system(disk)} (wall time per call)"
+    about = f"the strict mirror of three local bricks, in memory and on {file_system(disk)} (wall time per call)"
     return _tables(LOCAL, about, settings, _small_calls, size, baseline)
 
 

@@ -20,7 +20,7 @@ HEADLINES = {
         "three disks": ("put", "disks: replace, against MinIO"),
         "three servers": ("put", "servers: replace, against MinIO"),
     },
-    "The recommended mirror, local, against GlusterFS": {
+    "The strict mirror, local, against GlusterFS": {
         "stat": ("local", "memory: stat"),
         "read a small file": ("local", "memory: read_bytes"),
         "read 4 KiB of an open file": ("local", "memory: pread, warm"),

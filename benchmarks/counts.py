@@ -1,4 +1,4 @@
-"""Round trips, messages and syncs per call of the Volume API, on the recommended mirror of three servers.
+"""Round trips, messages and syncs per call of the Volume API, on the strict mirror of three servers.
 
 The servers have posix bricks and a simulated network, so the figures are the same on every machine. Files have 4 KiB,
 and are three directories deep. `python -m benchmarks.counts [TEXT]` also lists the procedures.
@@ -371,7 +371,7 @@ def measure(name: str) -> tuple[Row, dict[str, float]]:
 
 
 def counts(scale: Scale) -> Table:
-    about = "round trips, messages and syncs per call, on the recommended mirror of three servers"
+    about = "round trips, messages and syncs per call, on the strict mirror of three servers"
     return Table("counts", about, "wall", [measure(name)[0] for name in WORKLOADS])
 
 

@@ -1,4 +1,4 @@
-"""The recommended mirror against the blame rules, on three distant replicas and in an outage."""
+"""The strict mirror against the blame rules, on three distant replicas and in an outage."""
 
 import os
 import time

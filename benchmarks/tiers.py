@@ -32,7 +32,7 @@ from volgraph.translators import Afr, Memory
 
 SHAPES = ("flat", "tree")
 STRICT_SHAPES = {"flat strict": "flat", "strict tree": "relayed"}
-"""The recommended mirror, with the layout of its servers."""
+"""The strict mirror, with the layout of its servers."""
 SMALL = b"s" * 4096
 REPEATS = 8
 """Each operation runs this many times in a row."""

@@ -1,4 +1,4 @@
-"""What a fault costs the recommended mirror, by the number of its files. Each row is printed when it is measured."""
+"""What a fault costs the strict mirror, by the number of its files. Each row is printed when it is measured."""
 
 import argparse
 import filecmp

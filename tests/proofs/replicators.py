@@ -2,7 +2,7 @@
 
     python -m tests.proofs.replicators                  # every bug, and the correct versions with five seeds
     python -m tests.proofs.replicators merkle --seed 7 --correct 0
-    python -m tests.proofs.replicators strict           # the planted bugs of strict-writes, in the recommended mirror
+    python -m tests.proofs.replicators strict           # the planted bugs of strict-writes, in the strict mirror
 
 Times are CPU seconds, without shrinking. The run fails if a correct version does. With seed 0, it also fails if the
 bugs that are missed are not exactly those in `MISSED` and `UNSHOWN`.

@@ -41,5 +41,5 @@ def recommended_memory_mirror(replicas="abc", name="mirror", **options):
 
 
 def recommended_lines():
-    """Return the options of the recommended mirror, in the form that `mirror_volfile` takes."""
+    """Return the options of the strict mirror, in the form that `mirror_volfile` takes."""
     return [f"{key} {value}" for key, value in STRICT.items()]

@@ -1,4 +1,4 @@
-"""A pool of servers or of recommended mirrors keeps one order of its clients' calls through seeded faults."""
+"""A pool of servers or of strict mirrors keeps one order of its clients' calls through seeded faults."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The checks run on the recommended mirror or name one that does, and none passes a stack that `open` refuses."""
+"""The checks run on the strict mirror or name one that does, and none passes a stack that `open` refuses."""
 
 from functools import partial
 
@@ -28,7 +28,7 @@ def plain(child):
 
 
 def checks(**options):
-    """Return a short run of each check on a recommended mirror with these options."""
+    """Return a short run of each check on a strict mirror with these options."""
     mirror = partial(Afr.recommended, "mirror", **options)
     tree = node(Afr.recommended, *BRICKS, **options)
 

@@ -91,7 +91,7 @@ BEFORE, AFTER = writes(OLD_FILES) + LINKS, CREATIONS + UPDATES + REMOVALS
 
 
 RECOMMENDED = {"strict-writes": "on", "strict-reads": "on", "self-heal-daemon": "off"}
-"""The recommended mirror as the releases spell it, without the background heal."""
+"""The strict mirror as the releases spell it, without the background heal."""
 RECOMMENDED_LINES = tuple(f"{key} {value}" for key, value in RECOMMENDED.items())
 
 
