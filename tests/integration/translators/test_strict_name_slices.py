@@ -374,7 +374,7 @@ async def test_heal_cancelled_at_any_moment_stamps_no_stale_copy():
     """Each attempt is cancelled half a round trip later than the last, until the directory counts as healed."""
     with small_name_slices(), counting_name_slices() as counts:
         async with servers("abc", delay=(0.001, 0.001)) as cluster:
-            writer, healer = await cluster.clients(["writer", "healer"], self_heal_daemon=False)
+            writer, _ = await cluster.clients(["writer", "healer"], self_heal_daemon=False)
             await fill(writer, NAMES[:12])
             await anyio.sleep(3)
             cluster.network.cut("writer", "c")

@@ -15,7 +15,7 @@ from unittest import mock
 import anyio
 
 from tests.proofs.mutants.detectors import Mutant, by_scenario, require
-from tests.proofs.mutants.strict import returning, wrapping
+from tests.proofs.mutants.strict import by_effect, returning, wrapping
 from tests.support.cluster.batches import check_reads, stop_batch, stores_after
 from tests.support.cluster.strict_healing import new_stores, populate, strict_volume
 from tests.support.models.strict_batches import stamp_together
@@ -184,25 +184,25 @@ BATCHES = (
         "SB1",
         "a batch fills a sink in the present term",
         wrapping(Batch, "_qualifies", keep_present_term),
-        by_scenario(write_after_batch),
+        by_effect(write_after_batch),
     ),
     Mutant(
         "SB2",
         "a batch stamps all copies together",
         partial(mock.patch.object, rules, "plan_batch", stamp_together),
-        by_scenario(current_copies_miss_their_stamps),
+        by_effect(current_copies_miss_their_stamps),
     ),
     Mutant(
         "SB3",
         "a batch stamps a sink before its data is synced",
         wrapping(Batch, "_sync_files", omit_sync_of_data),
-        by_scenario(power_cut_during_refill),
+        by_effect(power_cut_during_refill),
     ),
     Mutant(
         "SB4",
         "a batch completes a sink although the current copies differ",
         returning(rules, "may_overwrite_together", True),
-        by_scenario(source_has_rotted),
+        by_effect(source_has_rotted),
     ),
     Mutant(
         "SB5",

@@ -10,7 +10,7 @@ from functools import partial
 from unittest import mock
 
 from tests.proofs.mutants.detectors import Mutant, by_scenario, require
-from tests.proofs.mutants.strict import returning, wrapping
+from tests.proofs.mutants.strict import by_effect, returning, wrapping
 from tests.proofs.power_loss.marks import DAMAGED_AND_VERIFIED, lose_power
 from tests.support.cluster.marks import release, unmark
 from tests.support.cluster.strict_healing import strict_volume
@@ -194,7 +194,7 @@ MARKS = (
         wrapping(RecentChanges, "mark", lambda real, marks, gfid, is_new=False: is_new or real(marks, gfid)),
         by_scenario(creation),
     ),
-    Mutant("M2", "an xattrop is not marked", returning(RecentChanges, "store"), by_scenario(write)),
+    Mutant("M2", "an xattrop is not marked", returning(RecentChanges, "store"), by_effect(write)),
     Mutant(
         "M3",
         "the repair of a block is not marked",
@@ -205,7 +205,7 @@ MARKS = (
         "M4",
         "a checkpoint unmarks a dirty copy",
         wrapping(marks, "_marks_of", lambda real, gfids: {}),
-        by_scenario(writes_under_an_eager_lock),
+        by_effect(writes_under_an_eager_lock),
     ),
     Mutant(
         "M5",

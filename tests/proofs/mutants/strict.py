@@ -8,11 +8,12 @@ from contextlib import contextmanager
 from functools import partial
 from unittest import mock
 
-from tests.proofs.mutants.detectors import Mutant
+from tests.proofs.mutants.detectors import Mutant, by_scenario
 from tests.support.simulation.schedules import failures, without_plain_reads
 from volgraph.graph import ROOT_GFID, Loc
 from volgraph.translators.cluster.afr.mirror.quorum import Quorum
 from volgraph.translators.cluster.afr.strict import names, recovery, rules
+from volgraph.translators.cluster.afr.strict.batches import Batch
 from volgraph.translators.cluster.afr.strict.changes import Change
 from volgraph.translators.cluster.afr.strict.copying import Copier, find
 from volgraph.translators.cluster.afr.strict.holds import Hold
@@ -22,6 +23,7 @@ from volgraph.translators.cluster.afr.strict.recovery import Hints, Recovery
 from volgraph.translators.cluster.afr.strict.rules import Action
 from volgraph.translators.cluster.afr.strict.sweep import Sweeper
 from volgraph.translators.cluster.afr.strict.transaction import Sent
+from volgraph.translators.storage.strict.marks import RecentChanges
 from volgraph.translators.storage.strict.parking import CopyState, Request
 
 
@@ -45,8 +47,15 @@ def without_assertions():
     with (
         mock.patch.multiple(Hold, assert_reservation=mock.DEFAULT, assert_committed=mock.DEFAULT),
         mock.patch.multiple(Copier, assert_source=mock.DEFAULT, assert_flagged=mock.DEFAULT),
+        mock.patch.multiple(Batch, assert_step=mock.DEFAULT, assert_synced=mock.DEFAULT),
+        mock.patch.multiple(RecentChanges, assert_marked=mock.DEFAULT, assert_dirty_kept=mock.DEFAULT),
     ):
         yield
+
+
+def by_effect(scenario):
+    """Like `by_scenario`, for a bug that an assertion would find first."""
+    return without_assertions()(by_scenario(scenario))
 
 
 def by_schedule(schedule):

@@ -61,6 +61,11 @@ def _without(one: Marks, other: Marks) -> Marks:
     return {word: rest for word, bits in one.items() if (rest := bits & ~other.get(word, 0))}
 
 
+def _has(marks: Marks | None, gfid: Gfid) -> bool:
+    word, bit = _place(gfid)
+    return marks is None or bool(marks.get(word, 0) & bit)
+
+
 def _marks_of(gfids: Iterable[Gfid]) -> Marks:
     marks: Marks = {}
     for word, bit in map(_place, gfids):
@@ -120,7 +125,7 @@ class RecentChanges:
     """The marks in memory. A subclass stores them, and provides the locks if it uses threads.
 
     `store`, `end_checkpoint` and `give_up` may run on any thread, and everything else where the brick's fops run.
-    `dirty` is the brick's index of dirty copies.
+    `dirty` is the brick's index of dirty copies. No request, stored mark or disk error can make an assertion fail.
     """
 
     def __init__(self, dirty: Collection[Gfid]) -> None:
@@ -190,6 +195,7 @@ class RecentChanges:
         """Rule 53: mark a copy, which may block. The change must follow before any other fop or checkpoint."""
         if self.need(gfid, is_new):
             self.store()
+            self.assert_marked(gfid)
 
     def store(self) -> None:
         """Rule 53: make all needed marks durable, or else mark everything. Concurrent callers share a sync."""
@@ -219,6 +225,7 @@ class RecentChanges:
             return None
         kept = _union(_union(unverified, unreleased), {} if is_last else used)
         kept = _union(kept, _marks_of(self._dirty))  # an eager lock writes again without an xattrop
+        self.assert_dirty_kept(kept)
         can_unmark = stored is None or bool(_without(stored, kept))
         self._planned = kept if can_unmark else None
         return self._planned
@@ -232,6 +239,9 @@ class RecentChanges:
                 marks = _union(kept, self._used)
                 if (stored := self._stored) is not None:
                     marks = {word: both for word, bits in marks.items() if (both := bits & stored.get(word, 0))}
+                    assert not _without(marks, stored), "rule 54: a checkpoint adds no mark, so it needs no sync"
+                unmarked = _without(self._used, marks)
+                assert unmarked == _without(unmarked, stored or {}), "rule 54: a mark that is in use stays"
                 self._stored = marks
             self._replace(marks)
 
@@ -269,12 +279,10 @@ class RecentChanges:
 
         The root counts once after each loss, because its record of the members changes without a dirty flag.
         """
-        if (lost := self.lost) is None:
-            return True
+        lost = self.lost
         if gfid == ROOT_GFID:
-            return self._compared is None
-        word, bit = _place(gfid)
-        return bool(lost.get(word, 0) & bit)
+            return lost is None or self._compared is None
+        return _has(lost, gfid)
 
     # --- rules 65 to 67: the marks that peers need -------------------------------------------------------------------
 
@@ -301,6 +309,7 @@ class RecentChanges:
 
     def release(self, token: bytes) -> None:
         """Rule 65: let checkpoints drop the sealed marks, unless the brick has restarted or was sealed again."""
+        assert token, "rule 65: an empty token would release the marks of a brick that has restarted"
         if token == self._seal:
             self._sealed = {}
 
@@ -309,11 +318,21 @@ class RecentChanges:
         awaited = handover.remaining if self.awaited == EVERY_PEER else self.awaited & handover.remaining
         if awaited == self.awaited:
             return
+        assert self.awaited == EVERY_PEER or awaited < self.awaited, "rule 66: only a restart adds a peer to await"
         lost = self._lost if self.is_suspect else {}
         if lost is None or handover.marks is None:
             self._lost = None
         else:  # copies that were healed since the loss are in a later term, and may have writes that await an fsync
             self._lost = _union(lost, _without(dict(_WORD.iter_unpack(handover.marks)), self._compared or {}))
+            assert not _without(lost, self._lost), "rule 55: an unverified copy stays so until the brick is trusted"
         self.is_suspect |= self._lost != {}
         self.awaited = awaited
         self._absorbed()
+
+    # --- invariants that planted bugs disable, so that the simulation must find their effect -------------------------
+
+    def assert_marked(self, gfid: Gfid) -> None:
+        assert _has(self._stored, gfid), "rule 53: a mark is durable before the change"
+
+    def assert_dirty_kept(self, kept: Marks) -> None:
+        assert all(_has(kept, gfid) for gfid in self._dirty), "rule 54: a dirty copy keeps its mark"

@@ -95,6 +95,7 @@ class BlockList(Worklist):
     def reconsider(self) -> None:
         """List again what was put aside, since the current copies or the verdicts have changed."""
         self.add(chain(self.all_disputed(), self.deferred))
+        assert not self.withheld, "rule 42: only a disputed block is withheld"
         self.deferred = Ranges()
         self._total_at_pause = math.inf  # the writers have not caused this growth
 
@@ -224,6 +225,7 @@ class BlockSlices(SlicedHeal[BlockList, Ranges]):
         file = self.watched[min(self.current & self.watched.keys())]
         limit = _block_start(min(iatt.size for iatt in self.watched.values()))  # only blocks that all have in full
         deadline = now() + SCAN_SECONDS
+        assert work.unscanned.total <= work.total, "rule 38: a block that was never compared is on the worklist"
 
         async def seek(start: int, end: int) -> int:
             found = await self._ask_all(lambda node: next_data([(node, call, fd)], start, end))
@@ -253,6 +255,7 @@ class BlockSlices(SlicedHeal[BlockList, Ranges]):
 
     async def _arbitrate(self) -> None:
         """Rule 42: record and save the ties among the disputed blocks, and only then list all for the sinks."""
+        assert not self.work.todo, "rule 42: every block has had its vote"
         disputed = self.work.readable_disputes()
         self.may_count = await may_count_votes(self.afr, self.gfid)
         ties = {versions: ranges for versions, ranges in disputed.items() if not self.winners(versions)}
@@ -281,6 +284,7 @@ class Slice:
     """
 
     def __init__(self, heal: BlockSlices, hold: Hold, copier: Copier) -> None:
+        assert hold.settled, "rule 37: a slice begins with a current majority"
         self._heal, self._hold, self._copier = heal, hold, copier
         self._sizes = {replica: seen.iatt.size for replica, seen in hold.seen.items()}
         self._largest = hold.seen[max(hold.current, key=self._sizes.__getitem__)].iatt
@@ -321,6 +325,7 @@ class Slice:
     async def _hand_over(self) -> None:
         """Rule 40: give the copier the blocks that may still differ, so that the recovery compares no others."""
         heal, hold, copier = self._heal, self._hold, self._copier
+        assert not (heal.work.todo and self._has_purpose()), "rule 40: the last slice empties the worklist"
         on_current = Ranges(chain(heal.work.all_disputed(), heal.work.deferred))
         on_sinks = heal.work.withheld
         if self._size < self._largest.size:  # the recovery might choose a larger source
@@ -359,6 +364,7 @@ class Slice:
         """Empty the worklist, or raise `Pause`."""
         heal, hold = self._heal, self._hold
         while True:
+            assert not heal.watched, "rule 37: the slice after an interrupted one begins with all blocks"
             await self._restart_sinks()
             if heal.is_over:
                 raise fail(errno.ECANCELED)
@@ -415,6 +421,7 @@ class Slice:
         has_lost_watch = self._was_watched and any(each.is_everything for each in changes.values())
         if has_lost_watch:  # a sync may have failed, and lost this slice's writes
             heal.work, heal.rewriting = BlockList(), set()
+        assert hold.current <= heal.current, "rule 37: no copy becomes current during a slice"
         heal.watched = {each: hold.seen[each].iatt for each in changes}
         heal.note_failures(hold, self._first_sinks)
         heal.is_contended = self._is_contended()
@@ -472,6 +479,7 @@ class Slice:
         """Rule 41: give the sinks the winning version of a block. A disputed one waits for its arbitration."""
         heal, end = self._heal, offset + copying.BLOCK_BYTES
         versions = rules.versions_of(sums, heal.current)
+        assert all(group <= heal.current for group in versions), "rule 41: a sink never votes"
         is_disputed = versions != {heal.current}
         is_arbitrated = offset in heal.arbitrated.get(versions, ())
         if is_disputed and not is_arbitrated:
@@ -487,7 +495,10 @@ class Slice:
 
     async def _supplier(self, versions: Versions, sums: Mapping[int, bytes | None], offset: int) -> int:
         """Return the current copy whose block the sinks get: a winner, or after a tie the guess of rule 42."""
-        if winners := self._heal.winners(versions):
+        heal = self._heal
+        is_decided = versions == {heal.current} or offset in heal.arbitrated.get(versions, ())
+        assert is_decided, "rule 42: a sink gets a disputed block only after its arbitration"
+        if winners := heal.winners(versions):
             return self._hold.afr.choice.of(winners, self._hold.gfid)
         voters = sorted(chain(*versions))
         blocks = {each: await self._copier.read_block(each, offset) or b"" for each in voters}
@@ -499,6 +510,8 @@ class Slice:
 
     async def _write(self, sinks: Collection[int], source: int, data: bytes, offset: int) -> None:
         heal, hold, copier = self._heal, self._hold, self._copier
+        assert source in heal.current, "rule 37: blocks come from the current copies of this hold"
+        assert hold.current.isdisjoint(sinks), "rule 37: a slice writes only to sinks"
         data = data.ljust(min(copying.BLOCK_BYTES, self._size - offset), b"\0")
         is_first_write = offset not in self._written  # a disputed block is done again if the current copies change
         for sink in sinks:

@@ -37,9 +37,12 @@ class Series:
 
     def turn_seconds(self, laggard_timeout: float) -> float:
         """Rule 73: return the length of a turn. A lock queue must move long before rule 27 bypasses it."""
+        assert self.pause <= PAUSE_SECONDS_MAX, "rule 73: the pause is bounded, and so is the turn"
         return min(TURN_PAUSES * self.pause, laggard_timeout / 4 or math.inf)
 
     def keeps_turn_for(self, now: float, turn_ends: float, is_busy: bool) -> float:
         """Rule 73: return how long a wanted hold stays before this is asked again, or 0 to release it."""
         pause_ends = (now if is_busy else self.ended_at) + self.pause
-        return max(min(turn_ends, pause_ends) - now, 0.0)
+        stay = max(min(turn_ends, pause_ends) - now, 0.0)
+        assert not stay or now < turn_ends, "rule 73: a wanted hold stays for at most one turn"
+        return stay

@@ -85,6 +85,7 @@ class DiskRecentChanges(RecentChanges):
             owner.record()
         if read_only or not is_strict:  # only now: until the record is written, every change needs its mark
             self.close()
+        assert read_only or self.is_kept == owner.keeps_marks, "rule 56: the record says whether changes are marked"
 
     def set_strict(self, is_strict: bool) -> None:
         """Begin or end the marks when a running brick changes its mode."""
@@ -183,6 +184,7 @@ class DiskRecentChanges(RecentChanges):
                 self.void()
 
     def _write(self, data: bytes, offset: int) -> None:
+        assert self._file >= 0, "rule 56: marks are stored only while they are kept"
         if self._disk.pwrite(self._file, data, offset) < len(data):
             raise fail(errno.ENOSPC)
 
