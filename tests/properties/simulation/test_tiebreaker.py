@@ -8,6 +8,7 @@ import anyio
 import pytest
 
 from tests.support.cases import soak_except
+from tests.support.cluster.strict_healing import new_stores, strict_volume
 from tests.support.simulation.pairs import SETTLE_SECONDS, put, random_orders, simulate
 from volgraph.admin.dry_run import as_dry_run
 from volgraph.graph import LockType, State, host
@@ -613,3 +614,30 @@ async def test_heal_beside_a_client_with_a_permit_ends_the_grant(servers):
         async with servers.opened("other", self_heal_daemon=False) as volume:
             await volume.heal()
             assert servers.grants() == PAIRED
+
+
+@pytest.mark.anyio
+@pytest.mark.virtual_time
+async def test_sole_owner_keeps_its_grant_while_it_keeps_its_permit():
+    """The peer has caught up, but drops an fcntl lock just before the permit would be released."""
+
+    async def reset_peer(tiebreaker):
+        if not resets:
+            resets.append(s.links["b"].go_down())
+            s.links["b"].come_up()
+            s.refuse("b", "lk")
+            await anyio.sleep(0.01)
+
+    stores, resets = new_stores("ab"), []
+    async with strict_volume(stores) as s:
+        await put(s.vol, b"old")
+        async with s.vol.open("locked", "wb") as file, file.lock():
+            await s.cut("b")
+            with mock.patch.object(TicketTiebreaker, "_copy_removed_files", reset_peer):
+                await s.cut("")
+                await anyio.sleep(SETTLE_SECONDS)
+            assert resets
+            assert s.afr.replicas.quorum.survivor == 0
+            assert superblock.decode("mirror", stores["a"].root.xattrs).tiebreak.is_granted
+        await anyio.sleep(SETTLE_SECONDS)
+        await s.assert_converged()

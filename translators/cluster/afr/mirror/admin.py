@@ -36,7 +36,6 @@ from .membership.histories import forget_history, other_histories, require_heale
 from .membership.last_use import last_change
 from .membership.markers import require_matching_mode
 from .membership.reconfigure import Foreign, ForeignDisk, files, resync_sources, unformatted
-from .tiebreaker import waiting_for_peer
 from .trigger import HealTrigger
 
 log = get_logger("afr")
@@ -194,10 +193,8 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
 
     def log_missing(self) -> None:
         reasons = {child.name: child.down_reason or "no reply yet" for child in self.afr.children}
-        if (waiting := self.afr.tiebreaker.waiting) is not None:
-            reasons[waiting.name] = waiting_for_peer(
-                self.afr.tiebreaker, self.afr.replicas.names, waiting.index
-            ).message
+        if (wait := self.afr.tiebreaker.explain_wait()) is not None:
+            reasons[wait.node] = wait.message
         self.afr.offline_log.log_missing(self.afr.kept_out, reasons.__getitem__)
 
     async def prepare_eject(self, name: str) -> None:
@@ -222,9 +219,8 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
         for problem in diagnose(self.afr):
             if (problem.node, problem.code) == (name, Reject.UNKNOWN_NAME):
                 raise refusal(errno.ENODATA, f"{name} is not accepted: {problem.message}", *problem.remedies)
-        if (waiting := self.afr.tiebreaker.waiting) is not None and waiting.name == name:
-            problem = waiting_for_peer(self.afr.tiebreaker, self.afr.replicas.names, waiting.index)
-            raise refusal(errno.ENODATA, f"{name} is not accepted: {problem.message}", *problem.remedies)
+        if (wait := self.afr.tiebreaker.explain_wait()) is not None and wait.node == name:
+            raise refusal(errno.ENODATA, f"{name} is not accepted: {wait.message}", *wait.remedies)
         _require_own_place(self.afr, name)
         self.afr.protocol.check_accept(name)
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Mapping, Sequence
 
-from volgraph.graph.status import Code, Impact, Problem, Remedy
+from volgraph.graph.status import Problem, Remedy
 
 from .members import Member
 
@@ -27,6 +27,10 @@ class Tiebreaker:
         """Return whether these replicas, which are no quorum, may become one without the other."""
         return False
 
+    def explain_wait(self) -> Problem | None:
+        """Return the problem of the replica that is `waiting`, with its remedies."""
+        return None
+
     def ways_to_ticket(self, replica: int) -> Sequence[Remedy]:
         """Return how the replica that is `waiting` may still get the grant without a loss."""
         return ()
@@ -50,15 +54,3 @@ class Tiebreaker:
     async def investigate(self) -> Sequence[Problem]:
         """Return why the pair could not fail over now."""
         return ()
-
-
-def waiting_for_peer(tiebreaker: Tiebreaker, names: Sequence[str], replica: int) -> Problem:
-    name, peer = names[replica], names[1 - replica]
-    risk = f"changes that only {peer} has are given up; keep {peer} off until all clients reach {name}"
-    remedies = (
-        Remedy(f"bring {peer} back online; clients then continue by themselves"),
-        *tiebreaker.ways_to_ticket(replica),
-        Remedy.run(f"only if you cannot wait, to let {name} serve alone ({risk})", "accept", name, "--anyway"),
-    )
-    fact = f"it waits for {peer}, which may have newer data"
-    return Problem(Code.WAITING_FOR_PEER, name, fact, remedies, Impact.QUARANTINED)

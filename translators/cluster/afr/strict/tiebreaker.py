@@ -14,6 +14,7 @@ import errno
 import math
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
+from enum import Enum, auto
 from functools import partial
 from typing import NamedTuple
 
@@ -25,7 +26,7 @@ from volgraph.graph.errors import ABSENT
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.runtime.concurrency import run_concurrently
 from volgraph.graph.runtime.tickets import OPEN, PROCESS_TICKETS, Subject, Tickets
-from volgraph.graph.status import Code, Problem, Remedy
+from volgraph.graph.status import Code, Impact, Problem, Remedy
 from volgraph.translators.common.cluster import synced
 from volgraph.translators.storage.base import DOMAIN_PREFIX
 from volgraph.translators.storage.changelog import COUNT_KEY, COUNT_VALUE
@@ -64,6 +65,16 @@ RELEASE_SECONDS_MAX = PERMIT_SECONDS_MIN + 2 * POLL_SECONDS
 UPDATE_SECONDS_MAX = 30.0
 
 
+class Payment(Enum):
+    """The result of an attempt to spend the ticket on a replica."""
+
+    PAID = auto()
+    ELSEWHERE = auto()
+    """This host lacks the ticket, which another may have."""
+    IMPOSSIBLE = auto()
+    """The root names no ticket, or that was spent on the other replica."""
+
+
 class Root(NamedTuple):
     """What one replica has reported."""
 
@@ -96,10 +107,12 @@ def _shared_ticket(roots: Roots) -> Tiebreak | None:
 class TicketTiebreaker(Tiebreaker):
     """Sets the survivor of `Replicas.quorum`. One task does the I/O, one `_step` at a time.
 
-    Each step starts from what the roots store, so it may fail, or its process may die, at any point.
+    Each step starts from what the roots store, so it may fail, or its process may die, at any point. As in `Hold`,
+    no reply, stored record or loss of a replica can make an assertion fail.
     """
 
     def __init__(self, afr: Assembly, holds: Holds, healer: StrictHealer) -> None:
+        assert len(afr.children) == len(BOTH), "rule P1: only a pair has a tie-breaker"
         self._afr, self._holds, self._healer, self._members = afr, holds, healer, afr.replicas.members
         self._call, self._is_dry_run = afr.replicas.own_call(), afr.graph.options.dry_run
         self._bricks = [endpoint_of(child) for child in afr.children]
@@ -190,6 +203,7 @@ class TicketTiebreaker(Tiebreaker):
             self._afr.tasks.start_daemon(self._run())
 
     def _begin_decision(self) -> None:
+        assert self._survivor is None, "rule P5: a client with a permit seeks no grant"
         afr = self._afr
         if afr.fencing.deciding is None:
             afr.fencing.deciding = ReplyFuture()
@@ -205,6 +219,7 @@ class TicketTiebreaker(Tiebreaker):
 
     def _set_survivor(self, survivor: int | None) -> None:
         """Rule P1: change the quorum. A hold keeps the one with which it began, so none is reused."""
+        assert (survivor is None) != (self._survivor is None), "rule P4: a client has at most one permit"
         self._permit_changed_at = self._now()
         self._afr.replicas.set_survivor(survivor)
         self._holds.expire_all()
@@ -241,6 +256,7 @@ class TicketTiebreaker(Tiebreaker):
         """Return True if nothing is left to do until a replica fails, or another client acts."""
         await self._unlock_unused()
         if self._survivor is not None:
+            self._assert_locked(self._survivor)
             await self._disown_peer(self._survivor)
             if not self._may_release_permit:
                 return False
@@ -249,11 +265,7 @@ class TicketTiebreaker(Tiebreaker):
         if usable == BOTH and self._survivor is None:
             self._expect(min(root.record.number + (not root.record.is_granted) for root in roots.values()))
         if granted and usable == BOTH and not self._is_dry_run and await self._has_caught_up(roots):
-            await self._copy_removed_files()
-            await self._release_permit()
-            self._is_ending_grant = True
-            self._is_ending_grant = not await self._issue_ticket()
-            return not self._is_ending_grant
+            return await self._end_grant()
         if self._survivor is not None:
             return False
         if self._afr.monitor.generations.undecided and not self._has_forced:  # rule 68
@@ -268,13 +280,13 @@ class TicketTiebreaker(Tiebreaker):
 
     async def _read(self, replicas: Collection[int]) -> dict[int, Root]:
         """Return the roots that reply, and have the monitor judge those whose record has changed."""
-        roots, _ = await self._read_or_fail(replicas)
+        roots, _ = await self._query(replicas)
         for replica, root in roots.items():
             if root.record != self._known(replica):
                 self._afr.monitor.probe(replica)
         return roots
 
-    async def _read_or_fail(self, replicas: Collection[int]) -> tuple[dict[int, Root], dict[int, OSError]]:
+    async def _query(self, replicas: Collection[int]) -> tuple[dict[int, Root], dict[int, OSError]]:
         afr = self._afr
         request = {
             **superblock.request(afr.stored_name, ["identity", "tiebreak"]),
@@ -296,6 +308,7 @@ class TicketTiebreaker(Tiebreaker):
 
     async def _vote(self, record: Tiebreak, spends: bool = False) -> str | None:
         """Return `Tickets.vote` for the ticket that a record names. With `spends`, first spend it on that replica."""
+        assert not (spends and self._is_dry_run), "rule P3: a dry run spends no ticket"
         store, ticket = self._host_tickets if record.is_durable else PROCESS_TICKETS, record.ticket.hex()
         with best_effort(log):  # a ticket that cannot be read counts as lost, which is safe
             if spends:
@@ -319,6 +332,8 @@ class TicketTiebreaker(Tiebreaker):
 
     async def _issue_ticket(self) -> bool:
         """Rules P2 and P6: name a new ticket on both roots, and only then create it. That also ends a grant."""
+        assert self._survivor is None, "rule P6: no grant ends while this client has a permit"
+        assert not self._is_dry_run, "rule P2: a dry run moves no ticket"
         afr, issuer = self._afr, self._issuer
         async with self._locked(BOTH) as locks:
             roots = await self._read(BOTH)
@@ -361,36 +376,48 @@ class TicketTiebreaker(Tiebreaker):
 
     async def _claim(self, replica: int, seen: Tiebreak) -> None:
         """Rule P3: spend the ticket on a replica, and give it the grant. Without the ticket, ask its host to."""
-        if 1 - replica in self._afr.replicas.outsiders:  # rule P3c: the only member has every change
-            is_paid = True
-        elif seen.ticket == NO_ID:
-            self._deadline = -math.inf
-            return
-        else:
-            vote = await self._vote(seen, spends=not self._is_dry_run)
-            is_paid = vote in (seen.disk.hex(), OPEN) if self._is_dry_run else vote == seen.disk.hex()
-            if vote and not is_paid:  # it was spent on the other replica
+        match payment := await self._pay(replica, seen):
+            case Payment.PAID:
+                await self._store_claim(replica, seen, payment)
+                await self._take_permit(replica)
+            case Payment.ELSEWHERE if seen.kind is not TiebreakKind.WANTED:
+                await self._store_claim(replica, seen, payment)
+            case Payment.IMPOSSIBLE:
                 self._deadline = -math.inf
-                return
-        if self._is_dry_run:
-            if is_paid:
-                self._serve_alone(replica)
-            return
-        if is_paid or seen.kind is not TiebreakKind.WANTED:
-            await self._store_claim(replica, seen, is_paid)
-        if is_paid:
-            await self._take_permit(replica)
 
-    async def _store_claim(self, replica: int, seen: Tiebreak, is_paid: bool) -> None:
+    async def _pay(self, replica: int, seen: Tiebreak) -> Payment:
+        """Spend the ticket that a replica's record names. A dry run only finds out whether it could."""
+        if 1 - replica in self._afr.replicas.outsiders:  # rule P3c: the only member has every change
+            return Payment.PAID
+        if seen.ticket == NO_ID:
+            return Payment.IMPOSSIBLE
+        vote = await self._vote(seen, spends=not self._is_dry_run)
+        if vote == seen.disk.hex() or (self._is_dry_run and vote == OPEN):
+            return Payment.PAID
+        return Payment.IMPOSSIBLE if vote else Payment.ELSEWHERE
+
+    async def _store_claim(self, replica: int, seen: Tiebreak, payment: Payment) -> None:
+        if self._is_dry_run:
+            return
         async with self._locked([replica]) as locks:
             root = (await self._read([replica])).get(replica)
             if root is None or root.record.is_granted or root.record.ticket != seen.ticket:  # another client was first
                 return
-            if is_paid:
+            if payment is Payment.PAID:
                 await self._store(locks, replica, Tiebreak(TiebreakKind.GRANTED, root.record.number + 1))
                 log.info("%s: replica %s may serve alone", self._afr.name, self._members[replica].name)
             else:
                 await self._store(locks, replica, attrs.evolve(root.record, kind=TiebreakKind.WANTED))
+
+    async def _end_grant(self) -> bool:
+        """Return False if that has to wait, as it does while any client has a permit."""
+        await self._copy_removed_files()
+        await self._release_permit()
+        self._is_ending_grant = True
+        # Rule P6a: a sole owner takes no shared lock, so the exclusive one would not wait for its own permit.
+        if self._survivor is None and await self._issue_ticket():
+            self._is_ending_grant = False
+        return not self._is_ending_grant
 
     @property
     def waiting(self) -> Member | None:
@@ -400,6 +427,19 @@ class TicketTiebreaker(Tiebreaker):
         has_quorum = self._afr.replicas.quorum.met(self._members.online)
         is_refused = len(filled) == 1 and not has_quorum and self._afr.fencing.deciding is None
         return self._members[min(filled)] if is_refused else None
+
+    def explain_wait(self) -> Problem | None:
+        if (waiting := self.waiting) is None:
+            return None
+        name, peer = waiting.name, self._members[1 - waiting.index].name
+        risk = f"changes that only {peer} has are given up; keep {peer} off until all clients reach {name}"
+        remedies = (
+            Remedy(f"bring {peer} back online; clients then continue by themselves"),
+            *self.ways_to_ticket(waiting.index),
+            Remedy.run(f"only if you cannot wait, to let {name} serve alone ({risk})", "accept", name, "--anyway"),
+        )
+        fact = f"it waits for {peer}, which may have newer data"
+        return Problem(Code.WAITING_FOR_PEER, name, fact, remedies, Impact.QUARANTINED)
 
     def ways_to_ticket(self, replica: int) -> Sequence[Remedy]:
         record = self._known(replica)
@@ -477,7 +517,11 @@ class TicketTiebreaker(Tiebreaker):
             if not self._is_closed:
                 await self._unlock_unused()
 
+    def _assert_locked(self, survivor: int) -> None:
+        assert self._is_dry_run or survivor in self._shared_locks, "rule P4: a permit is a shared lock on the record"
+
     def _serve_alone(self, replica: int) -> None:
+        self._assert_locked(replica)
         self._set_survivor(replica)
         self._afr.update_members(better=True)
         self._healer.wake()
@@ -536,6 +580,7 @@ class TicketTiebreaker(Tiebreaker):
             with best_effort(log):  # the next step tries again
                 if self._members[replica].connected:  # otherwise the lock has ended with the connection
                     await self._holds.close_relying_on(replica)
+                    assert replica != self._survivor, "rule P4: the lock outlasts its permit"
                     await self._lock(replica, RECORD_DOMAIN, LockType.UNLOCK)
                 self._shared_locks.remove(replica)
 
@@ -554,7 +599,7 @@ class TicketTiebreaker(Tiebreaker):
         is_unused = self._is_dry_run and afr.monitor.began_new
         if self._usable != BOTH or is_unused:  # other problems say that
             return ()
-        roots, errors = await self._read_or_fail(BOTH)
+        roots, errors = await self._query(BOTH)
         if self._usable != BOTH:  # this query has found a replica offline
             return ()
         if errors:
@@ -598,6 +643,7 @@ class TicketTiebreaker(Tiebreaker):
 
 async def store_record(afr: Assembly, locks: HeldLocks, replica: int, record: Tiebreak) -> None:
     """Store and sync a record for the disk that a replica has now."""
+    assert not record.is_granted or record.ticket == NO_ID, "rule P3: a grant has cost the ticket, and names none"
     identity = afr.replicas.members[replica].identity
     record = attrs.evolve(record, disk=NO_ID if identity is None else identity.own)
     await locks.root(replica).store(tiebreak=record, sync=True)
