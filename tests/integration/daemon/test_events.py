@@ -236,7 +236,7 @@ def test_continuously_written_file_does_not_keep_healer_busy() -> None:
     async def main() -> int:
         async with served_mirror() as site, site.keeper() as keeper:
             heals = list[object]()
-            keeper.volume.graph.find(Afr)[0].healer.listeners.append(lambda *heal: heals.append(heal))
+            keeper.volume.graph.find(Afr)[0].heal_listeners.append(lambda *heal: heals.append(heal))
             async with site.user.volume.open("/f", "wb") as file:
                 for _ in range(1200):
                     await file.write(b"text")

@@ -199,7 +199,7 @@ def test_background_healer_yields_to_a_requested_heal(rules, monkeypatch):
             for server in "abc":
                 cluster.network.set_latency("client1", server, 0.02)
             healer, by_keeper = (await cluster.client(polls=False)).graph.top.healer, []
-            healer.listeners.append(lambda gfid, compared, report: by_keeper.extend(report.healed))
+            healer.afr.heal_listeners.append(lambda gfid, compared, report: by_keeper.extend(report.healed))
             await until(lambda: (progress := healer.progress()) and progress.done)
 
             began = anyio.current_time()

@@ -195,7 +195,7 @@ class ReplicaSet(AfrSettings):
     eager_locks: EagerLocks = attrs.field(init=False, repr=False)
     healer: Healer = attrs.field(init=False, repr=False)
     heal_listeners: list[HealListener] = attrs.field(init=False, factory=list, repr=False)
-    """They may subscribe before the start, and outlive a fallback, which replaces the healer."""
+    """Called after every heal. They may subscribe before the start, and outlive a fallback to another healer."""
     heal_log: DecisionRecorder = attrs.field(init=False, repr=False)
     changed: Callable[[], None] = attrs.field(init=False, repr=False)
     """Must be called after each change, to schedule a new generation number."""

@@ -23,7 +23,6 @@ from volgraph.graph import (
     children_first,
     healing,
 )
-from volgraph.graph.admin import HealListener
 from volgraph.graph.healing import HealItem, HealReport
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.translators.common.gfid_set import GfidSet
@@ -91,13 +90,6 @@ TURN_POLL_SECONDS = 4.0
 """The longest pause of a background healer between two attempts to get the turn."""
 
 
-"""A callback for finished heals.
-
-It receives the healed object (None for a volume-wide heal), whether objects without changelog counters were compared
-too, and the report.
-"""
-
-
 class Monitor(Protocol):
     """What a healer needs from `MembershipMonitor`."""
 
@@ -118,8 +110,6 @@ class HealService(ABC):
     afr: ReplicaSet
     trouble: str = field(init=False, default="")
     """A message about the error of the last volume-wide heal."""
-    listeners: list[HealListener] = field(init=False)
-    """Called after every heal, including background heals."""
     after_accept: list[HealReport] | None = field(init=False, default=None)
     """Reports of the heals since the operator accepted a replica.
 
@@ -140,7 +130,6 @@ class HealService(ABC):
     _has_waited: bool = field(init=False, default=False)
 
     def __attrs_post_init__(self) -> None:
-        self.listeners = self.afr.heal_listeners
         self.faults = Faults(self.afr.name)
         self.turns = HealTurns(self.afr)
         self._began = self.afr.seams.clock.monotonic()
@@ -362,7 +351,7 @@ class HealService(ABC):
     def publish(self, gfid: Gfid | None, compared: bool, report: HealReport) -> None:
         if self.after_accept is not None and len(self.after_accept) < AFTER_ACCEPT_MAX:
             self.after_accept.append(report)
-        for listener in self.listeners:
+        for listener in self.afr.heal_listeners:
             listener(gfid, compared, report)
 
 

@@ -111,7 +111,7 @@ def test_heal_progress_excludes_pending_objects():
         async with volgraph.open(mirror) as vol:
             c.go_down()
             await vol.write_bytes("/f", b"text")
-            mirror.healer.listeners.append(lambda *_: done.append(mirror.healer.heal_progress.done))
+            mirror.heal_listeners.append(lambda *_: done.append(mirror.healer.heal_progress.done))
             assert len((await mirror.heal()).pending) == 2
             assert done == [0]
 

@@ -76,7 +76,7 @@ def test_long_running_heal_overwrites_large_files_in_same_sweep(monkeypatch: pyt
     async def main() -> tuple[int, bytes]:
         async with stale_mirror() as bench:
             reports = list[HealReport]()
-            afr_of(bench).healer.listeners.append(lambda gfid, everything, report: reports.append(report))
+            afr_of(bench).heal_listeners.append(lambda gfid, everything, report: reports.append(report))
             afr_of(bench).self_heal_daemon = True
             relay = bench.links[1].relay
 
