@@ -240,6 +240,7 @@ async def script(do: Do, hold: Any, vol: Any, file: Any, directory: Path) -> lis
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["memory", "posix"])
 def test_every_volume_method_agrees_across_asyncio_trio_and_sync(kind: str, tmp_path: Path) -> None:
     called = Called()

@@ -27,6 +27,7 @@ async def conflicts(volume: Volume) -> object:
     return await volume.pending()
 
 
+@pytest.mark.slow
 @pytest.mark.both_loops
 @pytest.mark.anyio
 @pytest.mark.parametrize("walk", [names, objects, conflicts])

@@ -92,6 +92,7 @@ def test_new_replica_is_refused_while_client_with_old_spec_runs(backend: str) ->
     run(main, 1, backend)
 
 
+@pytest.mark.slow
 def test_replica_in_use_by_another_client_cannot_be_forgotten(backend: str) -> None:
     """The replica would be quarantined, together with that client's latest changes."""
 

@@ -46,6 +46,7 @@ def test_heal_succeeds_after_replica_disconnects_right_after_reconnecting(at):
     run(main, seed=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("steps", [1, 2, 3])
 @pytest.mark.parametrize("seed", range(4))
 def test_replica_count_heal_tolerates_concurrent_rmdir(seed, steps):
@@ -80,6 +81,7 @@ def test_entry_vote_result_is_hashable():
     assert {vote_on_name({0: file}, copies, [0, 1], None)} == {(file.gfid, frozenset([0]))}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("background", [False, True])
 def test_replica_slower_than_laggard_timeout_is_healed(background):
     async def main():

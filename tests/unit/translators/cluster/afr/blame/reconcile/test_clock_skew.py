@@ -65,6 +65,7 @@ async def mirrored(make_child: ChildFactory, served: bool, skewed: int) -> Async
             yield Bench(graph, top, links, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("skewed", [0, 1])
 @pytest.mark.parametrize("served", [False, True])
 @pytest.mark.parametrize("make_child", [brick_child, unify_child, mirror_child])

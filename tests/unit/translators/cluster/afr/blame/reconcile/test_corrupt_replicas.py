@@ -31,6 +31,7 @@ class Corrupting(Translator):
         return super().relay(fop, call, *args)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("found_by", ["verify", "read"])
 @pytest.mark.parametrize("damaged_header", [False, True])
 @pytest.mark.parametrize("code", [errno.EBADMSG, host.EUCLEAN])

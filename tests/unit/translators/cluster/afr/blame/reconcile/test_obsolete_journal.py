@@ -22,6 +22,7 @@ async def offline(replica: FaultyLink) -> AsyncIterator[None]:
     await anyio.sleep(1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("draft", ["draft", "d/draft"])
 @pytest.mark.parametrize("then", ["read", "heal", "replace"])
 async def test_file_renamed_again_after_heal_keeps_its_new_name(draft: str, then: str) -> None:

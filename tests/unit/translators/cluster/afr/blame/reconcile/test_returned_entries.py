@@ -11,6 +11,7 @@ from volgraph.graph.healing import NameChange
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_read_first", [False, True])
 async def test_resurrected_entry_is_reported_once(is_read_first: bool) -> None:
     """Two replicas receive the entry. A read before the heal creates it on them immediately."""
