@@ -4,6 +4,7 @@ import errno
 import posixpath
 from contextlib import asynccontextmanager, suppress
 from itertools import product
+from random import Random
 from unittest import mock
 
 import anyio
@@ -14,13 +15,13 @@ from tests.support.trash import LOSSES
 from volgraph import fail, testing
 from volgraph.graph import FOPS
 from volgraph.graph.staging import is_staged
-from volgraph.translators import Afr, Memory, Trash
+from volgraph.translators import Afr, Memory, Trash, Unify
 from volgraph.translators.storage.memory import MemoryStore
 from volgraph.translators.storage.memory.store import Names, possible
 
 DURABLE_LOSSES = {
     "put": lambda vol, path: vol.put(path, b"new"),
-    **{name: LOSSES[name] for name in ("rewrite", "rewrite in place", "truncate", "overwrite")},
+    **{name: LOSSES[name] for name in ("rename", "rewrite", "rewrite in place", "truncate", "overwrite")},
 }
 """The changes whose item is synced first."""
 PATHS = "/d/first", "/d/sibling", "/d/e/below", "/g/beside", "/d/e/next-batch"
@@ -55,6 +56,24 @@ def versions_in_each_state(store):
             elif (data := inode.contents.read(0, 64)) == inode.durable.contents.read(0, 64):
                 versions.add(data)
         yield versions
+
+
+async def power_loss_after_change_keeps_old_version(loss, stack, seed):
+    """All bricks lose power after a change. Each keeps its own random part of what was not synced."""
+    bricks, rng = [Memory(name, store=MemoryStore(journal=True)) for name in "abc"], Random(seed)
+    top = Afr("mirror", bricks) if stack == "mirror" else Unify("pool", bricks[1:], namespace=bricks[0])
+    async with volgraph.open(Trash("trash", [top]), seams=testing.simulated(seed)) as vol:
+        await vol.put("/d/f", b"old", parents=True)
+        await LOSSES[loss](vol, "/d/f")
+        for brick in bricks:
+            brick.crash(rng.choice(["synced", "prefix", "subset"]), rng)
+        for brick in bricks:
+            brick.restart()
+        await anyio.sleep(5)
+        await vol.heal()
+
+        places = ["/d/f", *(item.location for item in await vol.list_trash() if not item.is_dir)]
+        assert b"old" in [await vol.read_bytes(each) for each in places if await vol.exists(each)]
 
 
 async def power_loss_keeps_old_versions(loss, replicas="a", first_syncs_fail=False):

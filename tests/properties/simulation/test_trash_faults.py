@@ -6,6 +6,7 @@ import pytest
 
 from tests.support.trash_scenes import (
     DURABLE_LOSSES,
+    power_loss_after_change_keeps_old_version,
     power_loss_keeps_old_versions,
     removal_beside_rival_loses_no_version,
     removal_of_last_two_links_keeps_the_file,
@@ -17,6 +18,13 @@ from volgraph import testing
 @pytest.mark.parametrize("loss", DURABLE_LOSSES)
 def test_every_state_after_a_power_loss_has_the_old_version(loss, replicas):
     testing.run(partial(power_loss_keeps_old_versions, loss, replicas), 0)
+
+
+@pytest.mark.parametrize("stack", ["mirror", "pool"])
+@pytest.mark.parametrize("loss", ["unlink", "rename"])
+def test_removal_that_a_cluster_has_synced_does_not_outlast_its_item(loss, stack):
+    for seed in range(4):
+        testing.run(partial(power_loss_after_change_keeps_old_version, loss, stack, seed), seed)
 
 
 def test_directories_whose_sync_was_refused_are_synced_for_the_next_item():

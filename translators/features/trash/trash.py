@@ -44,7 +44,7 @@ from volgraph.graph import (
     is_outcome_unknown,
     option,
 )
-from volgraph.graph.admin import members_of
+from volgraph.graph.admin import members_of, mirrors_in
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.helpers import copy_attributes
 from volgraph.graph.logs import best_effort, get_logger, ignoring
@@ -567,9 +567,7 @@ class Trash(ChangeHook, Placed):
             raise
         if reply is None:
             try:
-                is_copy = kept != old.gfid  # no file system orders it with the change
-                if is_copy or change.from_put:
-                    await self._sync_item(batch, path, kept)
+                await self._sync_item(batch, path, kept)  # a mirror or a pool syncs the change, and only that
                 reply = await apply()
             except OSError as error:
                 if not is_outcome_unknown(error) and (change.size is None or error.errno in REFUSED):
@@ -655,10 +653,12 @@ class Trash(ChangeHook, Placed):
     async def _link_or_move(self, change: Change, source: Loc, place: Loc) -> Removed | None:
         """Give an object a name in the trash. Return the reply for its removal, or None if it still has the old name.
 
-        On a mirror, a link and an unlink cost half of a rename between directories. But another client of a server
-        could replace the file between the two, and a pool cannot link a file whose disk is offline.
+        A move is one step, and needs no sync. But a full replica that refuses it would keep the name, and with it the
+        file's space, until a heal. So a mirror gets a link and an unlink, unless another client of a server could
+        replace the file between the two. A pool cannot link a file whose disk is offline.
         """
-        if not self._is_shared() and all(node.state is State.UP for node in children_first(self.child)):
+        nodes = children_first(self.child)
+        if mirrors_in(nodes) and not self._is_shared() and all(node.state is State.UP for node in nodes):
             try:
                 await self.child.link(LINKING, Loc(source.gfid), place)
                 return None

@@ -185,13 +185,13 @@ async def test_trash_directory_is_hidden_and_removals_inside_are_final():
         assert await trashed_files(vol) == [("/later", b"")]
 
 
-def failing_brick(errors):
+def failing_brick(errors, child=None):
     """Return a brick on which each fop that is currently in `errors` fails with the errno given there."""
 
     def decide(moment):
         return testing.failing(errors[moment.fop]) if moment.fop in errors else testing.OK
 
-    return testing.FaultInjector("faults", [Memory("brick")], decide=decide)
+    return testing.FaultInjector("faults", [child or Memory("brick")], decide=decide)
 
 
 async def test_without_hard_links_a_replaced_file_is_copied():
@@ -425,10 +425,19 @@ async def test_trash_is_purged_before_smaller_replica_fills():
         assert (await vol.pending()).clean
 
 
-@pytest.mark.parametrize("errors", [{"rename": errno.EIO}, {"link": errno.EOPNOTSUPP}, {"link": errno.ENOSPC}])
-async def test_removed_file_is_linked_or_else_moved_but_not_copied(errors):
+@pytest.mark.parametrize(
+    ("is_mirrored", "errors"),
+    [
+        (False, {"link": errno.EIO, "unlink": errno.EIO}),
+        (True, {"rename": errno.EIO}),
+        (True, {"link": errno.EOPNOTSUPP}),
+        (True, {"link": errno.ENOSPC}),
+    ],
+)
+async def test_removed_file_is_linked_on_a_mirror_or_else_moved_but_not_copied(is_mirrored, errors):
     injected = {}
-    async with opened(failing_brick(injected)) as vol:
+    mirror = Afr("mirror", [Memory(name) for name in "abc"]) if is_mirrored else None
+    async with opened(failing_brick(injected, mirror)) as vol:
         await vol.write_bytes("/f", b"x")
         injected.update(errors, writev=errno.EIO)
         await vol.unlink("/f")
@@ -436,17 +445,17 @@ async def test_removed_file_is_linked_or_else_moved_but_not_copied(errors):
         assert (await tree(vol), await trashed_files(vol)) == ({}, [("/f", b"x")])
 
 
-async def test_refused_unlink_leaves_no_link_in_the_trash():
+async def test_refused_rename_leaves_no_link_in_the_trash():
     class Immutable(Translator):
-        async def unlink(self, call, loc, xflags=0):
-            if loc.parent == ROOT_GFID:
+        async def rename(self, call, old, new):
+            if new.name == b"f" and old.name == b"temporary":
                 raise fail(errno.EPERM)
-            return await self.child.unlink(call, loc, xflags)
+            return await self.child.rename(call, old, new)
 
     async with opened(Immutable("below", [Memory("brick")])) as vol:
         await vol.write_bytes("/f", b"x")
         with pytest.raises(PermissionError):
-            await vol.unlink("/f")
+            await LOSSES["rename"](vol, "/f")
 
         assert ((await vol.stat("/f")).st_nlink, await trashed_files(vol)) == (1, [])
 
