@@ -25,7 +25,7 @@ from volgraph.graph import ROOT_GFID, Call, Flock, Graph, Loc, LockCommand, Lock
 from volgraph.graph.runtime.mounts import DISKS
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import SPEC, Code
-from volgraph.translators import Afr, Posix
+from volgraph.translators import Afr, Posix, Unify
 from volgraph.translators.storage.posix.disk import health
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time(autojump=False)]
@@ -460,6 +460,14 @@ async def test_disk_unmounted_after_failure_returns_as_suspect(tmp_path: Path) -
         assert bench.brick.suspect
 
 
+async def errno_of_close(stack: AsyncExitStack) -> int | None:
+    try:
+        await stack.aclose()
+    except OSError as error:
+        return error.errno
+    return None
+
+
 async def close_after_failures(directory: Path, names: str, failing: str, vanishes: bool = False) -> int | None:
     """Write a file, let some disks fail, and close the volume. Return the errno of the close, if it fails."""
     bricks = {name: Posix(name, directory=str(directory / name), **FREQUENT_CHECKS) for name in names}
@@ -477,11 +485,7 @@ async def close_after_failures(directory: Path, names: str, failing: str, vanish
                 (directory / name / ".glusterfs/broken").symlink_to("nowhere")
                 (directory / name / ".glusterfs/broken").rename(directory / name / ".glusterfs/health_check")
                 await wait_for_state(bricks[name], State.DOWN)
-        try:
-            await stack.aclose()
-        except OSError as error:
-            return error.errno
-    return None
+        return await errno_of_close(stack)
 
 
 @pytest.mark.checks_close
@@ -518,6 +522,37 @@ async def test_close_reports_an_unplugged_disk(tmp_path: Path, returns: bool) ->
             await wait_for_state(brick, State.UP)
         with pytest.raises(OSError, match="changes may not be on disk"):
             await stack.aclose()
+
+
+@pytest.mark.checks_close
+@pytest.mark.parametrize(
+    ("history", "code"), [("none", None), ("failed", errno.EIO), ("unplugged", errno.EIO), ("scrubbed", None)]
+)
+async def test_close_reports_an_ejected_disk_only_if_it_has_missed_a_sync(
+    tmp_path: Path, history: str, code: int | None
+) -> None:
+    for name in "nab":
+        (tmp_path / name).mkdir()
+    namespace, other = (Posix(name, directory=str(tmp_path / name)) for name in "na")
+    brick = Posix("b", directory=str(tmp_path / "b"), **FREQUENT_CHECKS)
+    pool, disk = Unify("pool", [other, brick], namespace=namespace), FailingCheckDisk()
+    async with AsyncExitStack() as stack:
+        vol = await stack.enter_async_context(volgraph.open(pool, seams=seams_with(disk)))
+        await vol.mkdir("/d")
+        if history != "none":
+            disk.fail(errno.EIO)
+            await wait_for_state(brick, State.DOWN)
+        if history in ("unplugged", "scrubbed"):
+            (tmp_path / "b").rename(tmp_path / "away")
+            await until(lambda: not brick.holds_disk)
+            disk.fail(0)
+            (tmp_path / "away").rename(tmp_path / "b")
+            await wait_for_state(brick, State.UP)
+        if history == "scrubbed":
+            await vol.scrub()
+            assert not brick.suspect
+        await brick.eject()
+        assert await errno_of_close(stack) == code
 
 
 class MountIdDisk(Disk):
