@@ -59,10 +59,12 @@ class VolumePath(UPath):
     # --- copies and moves: upath knows no aliases of a file, and takes all paths of a protocol for one file system ----
 
     def rename(self, target: Any, *, recursive: bool = True, maxdepth: int | None = None, **kwargs: Any) -> Any:
-        """Rename as `pathlib` does, whatever the options. Raise EXDEV for a target in another volume."""
-        if not isinstance(target, VolumePath):
+        """Rename as `pathlib` does, whatever the options. Raise EXDEV for a target outside the volume."""
+        if isinstance(target, str) and "://" in target and not target.startswith("/"):
+            target = self._destination(target)
+        elif not getattr(target, "protocol", ""):  # a plain path is one in this volume
             text = path_text(target)
-            if not text.startswith("/") and "://" not in text:
+            if not text.startswith("/"):
                 raise ValueError(f"a volume has no working directory: {text!r} must be absolute")
             target = self.with_segments(text)
         if not self._shares_volume(target):
@@ -76,11 +78,18 @@ class VolumePath(UPath):
     def move(self, target: Any, **kwargs: Any) -> Any:
         """Rename within a volume. Otherwise copy, and remove the source."""
         target = self._destination(target)
-        return self.rename(target) if self._shares_volume(target) else super().move(target, **kwargs)
+        if self._shares_volume(target):
+            return self.rename(target)
+        if isinstance(target, VolumePath) and target.fs._intrans:
+            loss = "A rollback would lose the file: copy it, and remove the source after the commit"
+            raise OSError(errno.EOPNOTSUPP, loss, str(self), None, str(target))
+        return super().move(target, **kwargs)
 
     def copy(self, target: Any, **kwargs: Any) -> Any:
         """Copy a file or tree. Raise EINVAL for a target in a brick of the volume, or that is the source in a mount."""
         target = self._destination(target)
+        if self.fs._intrans:  # the copy would miss a deferred write, and the removal of a move would cancel it
+            self.fs.transaction.pending.refuse_to_use(self.fs._strip_protocol(self.path))
         if (local := _local_path(target)) is not None:
             volume = self.fs.volume
             volume._wait(refuse_brick, LocalTree(), local, VolumeTree(volume._wrapped))

@@ -151,3 +151,31 @@ def test_file_is_not_renamed_into_a_directory(top, method):
     with pytest.raises(IsADirectoryError):
         getattr(top / "f", method)(top / "d")
     assert top.fs.cat(["/f", "/d/f"]) == {"/f": b"moved", "/d/f": b"kept"}
+
+
+@pytest.mark.parametrize("spelling", [UPath, str])
+@pytest.mark.parametrize("url", ["file:///f", "memory:///f"])
+def test_rename_to_another_protocol_is_refused(volumes, url, spelling):
+    one = volumes[0]
+    (one / "g").write_text("moved")
+    with pytest.raises(OSError) as caught:
+        (one / "g").rename(spelling(url))
+    assert (caught.value.errno, one.fs.cat("/*")) == (errno.EXDEV, {"/f": b"one", "/g": b"moved"})
+
+
+@pytest.mark.parametrize("moved", ["d", "d/f"])
+def test_move_out_of_a_transaction_does_not_drop_a_deferred_write(volumes, moved):
+    one, two = volumes
+    one.fs.pipe("/d/f", b"old")
+    with one.fs.transaction:
+        (one / "d/f").write_text("new")
+        with pytest.raises(OSError) as caught:
+            (one / moved).move(two / "moved")
+    assert (caught.value.errno, (one / "d/f").read_text(), two.fs.find("/")) == (errno.EOPNOTSUPP, "new", ["/f"])
+
+
+def test_move_into_a_transaction_is_refused_since_a_rollback_would_lose_it(volumes):
+    one, two = volumes
+    with pytest.raises(OSError) as caught, two.fs.transaction:
+        (one / "f").move(two / "moved")
+    assert (caught.value.errno, (one / "f").read_text(), two.fs.find("/")) == (errno.EOPNOTSUPP, "one", ["/f"])
