@@ -92,7 +92,7 @@ class Spec:
         try:
             sync_directory(os.path.dirname(target))
         except OSError as error:  # some shared folders cannot sync a directory, and a drop box cannot be opened
-            if error.errno not in (errno.EINVAL, errno.EACCES):
+            if error.errno not in (errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EACCES):
                 raise
 
     def warnings(self) -> list[str]:

@@ -46,8 +46,9 @@ def test_save_flushes_the_file_before_its_rename_and_the_directory_after(tmp_pat
 
 
 @needs_directory_syncs
-def test_save_reports_a_failed_directory_sync_but_not_an_unsupported_one(tmp_path, monkeypatch):
-    errors = iter([errno.EINVAL, errno.EIO])
+@pytest.mark.parametrize("unsupported", ["EINVAL", "ENOTSUP"])
+def test_save_reports_a_failed_directory_sync_but_not_an_unsupported_one(tmp_path, monkeypatch, unsupported):
+    errors = iter([getattr(errno, unsupported), errno.EIO])
 
     def fsync(fd):
         if stat.S_ISDIR(os.fstat(fd).st_mode):
