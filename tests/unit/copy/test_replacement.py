@@ -238,13 +238,17 @@ def test_unfinished_download_has_no_name_that_a_kill_would_leave(download, top, 
     assert (names, (tmp_path / "f").read_bytes()) == ({"f"}, NEW)
 
 
-def test_download_is_atomic_without_unnamed_files(download, top, tmp_path, monkeypatch):
+@pytest.mark.parametrize("missing", ["O_TMPFILE", "/proc"])
+def test_download_is_atomic_without_unnamed_files(download, top, tmp_path, monkeypatch, missing):
     def open_named(path, flags, *args, real=os.open, **kwargs):
         if flags & os.O_TMPFILE == os.O_TMPFILE:
             raise fail(errno.EOPNOTSUPP)
         return real(path, flags, *args, **kwargs)
 
-    monkeypatch.setattr(os, "open", open_named)
+    if missing == "/proc":
+        monkeypatch.setattr("volgraph.copy.replacement.DESCRIPTORS", str(tmp_path / "proc"))
+    else:
+        monkeypatch.setattr(os, "open", open_named)
     top.action = raiser(errno.EIO)
     with pytest.raises(OSError):
         download(tmp_path / "f")
