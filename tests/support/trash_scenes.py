@@ -3,7 +3,7 @@
 import errno
 import posixpath
 from contextlib import asynccontextmanager, suppress
-from itertools import product
+from itertools import count, product
 from random import Random
 from unittest import mock
 
@@ -157,3 +157,19 @@ async def removal_of_last_two_links_keeps_the_file(rival, servers="abc", leads=r
                 await one.restore_trash(first)
             assert await one.exists(first), f"with a lead of {lead} ms, the trash has lost the file"
             assert await one.read_bytes(first) == b"old"
+
+
+async def removal_succeeds_after_a_cancelled_one(servers):
+    """Each first removal in a directory is cancelled a round trip later than the last, until one succeeds."""
+    async with _two_clients(servers) as (one, _):
+        for milliseconds in count(0.2):
+            directory = f"/after-{milliseconds}"
+            await one.mkdir(directory)
+            for name in "first", "second":
+                await one.write_bytes(f"{directory}/{name}", b"old")
+            with anyio.move_on_after(milliseconds / 1000) as timeout:
+                await one.unlink(f"{directory}/first")
+            await one.unlink(f"{directory}/second")
+            assert await one.list_trash(f"{directory}/second")
+            if not timeout.cancelled_caught:
+                return

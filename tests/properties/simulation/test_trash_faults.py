@@ -10,6 +10,7 @@ from tests.support.trash_scenes import (
     power_loss_keeps_old_versions,
     removal_beside_rival_loses_no_version,
     removal_of_last_two_links_keeps_the_file,
+    removal_succeeds_after_a_cancelled_one,
 )
 from volgraph import testing
 
@@ -41,3 +42,8 @@ def test_removal_beside_another_client_loses_no_version(rival, servers):
 @pytest.mark.parametrize("rival", ["replace", "unlink"])
 def test_file_is_kept_if_two_clients_remove_its_last_links(rival, servers):
     testing.run(partial(removal_of_last_two_links_keeps_the_file, rival, servers), 0)
+
+
+@pytest.mark.parametrize("servers", ["a", "ab"], ids=["server", "pair"])
+def test_cancelled_removal_does_not_fail_the_next(servers):
+    testing.run(partial(removal_succeeds_after_a_cancelled_one, servers), 0)

@@ -877,12 +877,16 @@ class Trash(ChangeHook, Placed):
                 or not batch.has_place_for(path, is_dir, overwritten)
             ):
                 batch = await self._begin_batch(call)
-            for each in prefixes(parent):
-                if each not in batch.directories:
-                    above, _, name = each.rpartition("/")
-                    batch.directories[each] = await self._mkdir(call, batch.directories[above], name)
-            if not is_dir:
-                await self._classify(batch, path.rpartition("/")[0], overwritten)
+            try:
+                for each in prefixes(parent):
+                    if each not in batch.directories:
+                        above, _, name = each.rpartition("/")
+                        batch.directories[each] = await self._mkdir(call, batch.directories[above], name)
+                if not is_dir:
+                    await self._classify(batch, path.rpartition("/")[0], overwritten)
+            except BaseException:  # as after a cancellation, the step may have taken effect without the batch knowing
+                batch.ends = float("-inf")
+                raise
             batch.items.add(path)
         directory = batch.directories[parent]
         try:  # the user may have restored this directory with `mv`
