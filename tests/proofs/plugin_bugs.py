@@ -1,11 +1,12 @@
 """Realistic bugs, planted in the plugins of `tests/support/kit/plugins.py`."""
 
 import errno
+import os
 import zlib
 
 import attrs
 
-from tests.support.kit.plugins import Cache, Compressor, NoCase, Retention, Store, Stripe
+from tests.support.kit.plugins import Cache, Compressor, NoCase, Retention, Store, Stripe, ZeroSplitter
 from volgraph import fail
 from volgraph.graph import ObjectsChanged, Placement, read_in_full
 
@@ -217,3 +218,30 @@ class StripeDoesNotPadHoles(Stripe):
 @found_by("leg", "heal-converges")
 class StripeChecksumsOnlyFirstChild(Stripe):
     refused = ("seek", "copy_file_range")
+
+
+# --- a translator that turns zeros into holes -------------------------------------------------------------------------
+
+
+@found_by("contracts", "fd_opened_with_o_append_writes_at_eof")
+class ZeroSplitterSplitsAppends(ZeroSplitter):
+    def appends(self, fd, flags):
+        return False
+
+
+@found_by("contracts", "write_with_o_append_flag_ignores_offset")
+class ZeroSplitterIgnoresAppendFlagOfWrite(ZeroSplitter):
+    def appends(self, fd, flags):
+        return fd.flags & os.O_APPEND
+
+
+@found_by("contracts", "runs_of_zeros_extend_and_overwrite_like_other_data")
+class ZeroSplitterKeepsOldData(ZeroSplitter):
+    async def punch(self, call, fd, offset, size):
+        """Assume that the range is a hole already."""
+
+
+@found_by("contracts", "runs_of_zeros_extend_and_overwrite_like_other_data")
+class ZeroSplitterDropsTrailingZeros(ZeroSplitter):
+    def is_hole(self, block, is_last):
+        return block == bytes(4096)

@@ -5,7 +5,7 @@ import os
 import sqlite3
 import zlib
 from collections import OrderedDict
-from itertools import count
+from itertools import count, groupby, pairwise
 
 import anyio
 import attrs
@@ -268,7 +268,35 @@ class Sparsifier(Translator):
         return attrs.evolve(reply, post=punched.post)
 
 
-CORRECT = (Cache, Compressor, Store, Retention, WriteOnce, NoCase, Stripe, Sparsifier)
+class ZeroSplitter(Translator):
+    """Split a write at its blocks of zeros, and punch holes instead of sending those."""
+
+    def appends(self, fd, flags):
+        return (flags | fd.flags) & os.O_APPEND
+
+    def is_hole(self, block, is_last):
+        return block == bytes(4096) and not is_last  # a hole would not extend the file
+
+    async def punch(self, call, fd, offset, size):
+        await self.child.discard(call, fd, offset, size)
+
+    async def writev(self, call, fd, data, offset, flags=0):
+        data = bytes(data)
+        edges = sorted({0, *range(-offset % 4096, len(data), 4096), len(data)})
+        holes = {start: self.is_hole(data[start:end], end == len(data)) for start, end in pairwise(edges)}
+        if self.appends(fd, flags) or not any(holes.values()):
+            return await self.child.writev(call, fd, data, offset, flags)
+        pre = (await self.child.fstat(call, fd)).iatt
+        starts = [next(run) for _, run in groupby(holes, holes.get)]
+        for start, end in pairwise([*starts, len(data)]):
+            if holes[start]:
+                await self.punch(call, fd, offset + start, end - start)
+            else:
+                await write_in_full(self.child, call, fd, data[start:end], offset + start, flags)
+        return Written(len(data), pre, (await self.child.fstat(call, fd)).iatt)
+
+
+CORRECT = (Cache, Compressor, Store, Retention, WriteOnce, NoCase, Stripe, Sparsifier, ZeroSplitter)
 
 
 def arguments(cls, directory):

@@ -38,6 +38,8 @@ OFFSET_MAX = (1 << 63) - 1
 """The largest offset."""
 RANGE_ERRNOS = (errno.EINVAL, errno.EFBIG, errno.EOVERFLOW)
 """The acceptable errnos for an offset or range that no file can have."""
+ZERO_RUNS = (bytes(1 << 16), DIGITS + bytes(140_000) + DIGITS, bytes(9000) + DIGITS, DIGITS + bytes(9000))
+"""Writes that a translator may turn into holes: whole blocks, and unaligned runs inside, before and after data."""
 
 
 async def read(bench: FopBench, fd: Fd, size: int = 1 << 20, offset: int = 0) -> bytes:
@@ -93,6 +95,19 @@ async def large_unaligned_writes_read_back_intact(bench: FopBench) -> None:
 
 
 @contents()
+async def runs_of_zeros_extend_and_overwrite_like_other_data(bench: FopBench) -> None:
+    wanted = b"".join(ZERO_RUNS)
+    for name, old in ((b"empty", b""), (b"filled", LARGE[: len(wanted)])):
+        fd, offset = await bench.opened(await bench.file(name, old)), 0
+        for piece in ZERO_RUNS:
+            await write_in_full(bench.top, bench.call(), fd, piece, offset)
+            offset += len(piece)
+            size = (await bench.top.fstat(bench.call(), fd)).iatt.size
+            same(size, max(offset, len(old)), f"size after writing zeros to a file of {len(old)} bytes")
+        same(await read(bench, fd), wanted, f"contents after writing zeros to a file of {len(old)} bytes")
+
+
+@contents()
 async def write_to_full_disk_is_stored_or_fails(bench: FopBench) -> None:
     """The error may be deferred until fsync or flush. This contract can only fill in-memory bricks."""
     fd = await bench.created()
@@ -123,6 +138,15 @@ async def write_with_o_append_flag_ignores_offset(bench: FopBench) -> None:
     for fd, data in ((opened, b"345"), (Fd(opened.gfid), b"678")):
         await bench.top.writev(bench.call(), fd, data, 0, os.O_APPEND)
     same(await read(bench, opened), b"012345678", "contents")
+    await _append_zero_runs(bench, opened, os.O_APPEND)
+
+
+async def _append_zero_runs(bench: FopBench, fd: Fd, flags: int) -> None:
+    """A translator that skips zeros, or punches holes for them, cannot rely on the offset of an append."""
+    before = await bench.contents(fd.gfid)
+    for piece in ZERO_RUNS:
+        await write_in_full(bench.top, bench.call(), fd, piece, 0, flags)
+    same(await bench.contents(fd.gfid), before + b"".join(ZERO_RUNS), "contents after appending runs of zeros")
 
 
 @contents(needs=Capability.PARTIAL_WRITES)
@@ -203,6 +227,7 @@ async def fd_opened_with_o_append_writes_at_eof(bench: FopBench) -> None:
     await bench.top.writev(bench.call(), fd, b"A", 0, os.O_WRONLY | os.O_APPEND)
     await bench.top.writev(bench.call(), fd, b"B", 3, os.O_WRONLY | os.O_APPEND)
     same(await bench.contents(gfid), DIGITS + b"AB", "contents")
+    await _append_zero_runs(bench, fd, os.O_WRONLY | os.O_APPEND)
 
 
 @contents(brick=True)
