@@ -12,6 +12,7 @@ from functools import partial
 from itertools import pairwise
 from typing import Any, ClassVar, cast
 
+import anyio
 import attrs
 
 from volgraph.graph import (
@@ -565,20 +566,33 @@ class Trash(ChangeHook, Placed):
             if error.errno == errno.EIO and not is_outcome_unknown(error) and await self.is_lost(old.gfid):
                 raise _CannotKeep("no disk has its data") from error
             raise
+        stored = _Copy(batch, path, Loc(kept, item.parent, item.name))
         if reply is None:
             try:
-                await self._sync_item(batch, path, kept)  # a mirror or a pool syncs the change, and only that
+                await self._sync_before_change(stored, old)
                 reply = await apply()
             except OSError as error:
                 if not is_outcome_unknown(error) and (change.size is None or error.errno in REFUSED):
-                    await self._withdraw(Loc(kept, item.parent, item.name), old)
+                    await self._withdraw(stored.loc, old)
                 raise
-        stored = _Copy(batch, path, Loc(kept, item.parent, item.name))
         if change.size is None:
             await self._finish_removal(change, old, stored, by_copy)
         else:
             await self._supersede(old.gfid, stored)
         return reply
+
+    async def _sync_before_change(self, item: _Copy, old: Iatt) -> None:
+        """Make an item durable, since a mirror or a pool syncs only the change. A cancellation withdraws the item."""
+
+        async def withdraw() -> None:
+            async with self.locked(old.gfid):  # another removal could take the file's other link meanwhile
+                await self._withdraw(item.loc, old)
+
+        try:
+            await self._sync_item(item.batch, item.path, item.loc.gfid)
+        except anyio.get_cancelled_exc_class():
+            self.tasks.start(withdraw(), eager=True)
+            raise
 
     async def _finish_removal(self, change: Change, old: Iatt, item: _Copy, by_copy: bool) -> None:
         """Do the bookkeeping for an object that has lost its name, and is now `item`."""
@@ -635,7 +649,7 @@ class Trash(ChangeHook, Placed):
             raise _CannotKeep("it cannot be read") from error
 
     async def _withdraw(self, item: Loc, old: Iatt) -> None:
-        """Remove the item of a refused change, unless it has become the file's last link."""
+        """Remove the item of a change that has not happened, unless it has become the file's last link."""
         with best_effort(log):
             if item.gfid != old.gfid or (await self.child.stat(ROOT, Loc(old.gfid))).iatt.nlink > 1:
                 await self.child.unlink(ROOT, item)

@@ -445,6 +445,25 @@ async def test_removed_file_is_linked_on_a_mirror_or_else_moved_but_not_copied(i
         assert (await tree(vol), await trashed_files(vol)) == ({}, [("/f", b"x")])
 
 
+@pytest.mark.parametrize("is_repeated", [False, True])
+async def test_removal_cancelled_during_its_sync_leaves_no_link_in_the_trash(is_repeated):
+    class SlowSyncs(Translator):
+        async def fsyncdir(self, call, fd, datasync=0):
+            await anyio.sleep(2)
+            return await self.child.fsyncdir(call, fd, datasync)
+
+    async with opened(SlowSyncs("below", [Afr("mirror", [Memory(name) for name in "abc"])])) as vol:
+        await vol.write_bytes("/f", b"x")
+        with anyio.move_on_after(1):
+            await vol.unlink("/f")
+        if is_repeated:
+            await vol.unlink("/f")
+        await anyio.sleep(5)
+
+        assert await trashed_files(vol) == [("/f", b"x")] * is_repeated
+        assert is_repeated or (await vol.stat("/f")).st_nlink == 1
+
+
 async def test_refused_rename_leaves_no_link_in_the_trash():
     class Immutable(Translator):
         async def rename(self, call, old, new):
