@@ -227,7 +227,7 @@ type Progress = Callable[[HealReport], object]
 
 
 def _ignore(report: HealReport) -> None:
-    pass
+    """Report no progress."""
 
 
 @frozen

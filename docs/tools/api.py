@@ -1,15 +1,17 @@
 """The API pages: signatures and docstrings as Markdown.
 
 A page is its own list of names. Its title, `##` headings and their introductions are handwritten. Each `###` heading
-names an object, and the text from there to the next `##` or `###` heading is generated.
+names an object, and the text from there to the next `##` or `###` heading is generated. If a signature uses a name of
+volgraph that has no heading, a legend below it defines that name.
 """
 
 import ast
 import builtins
 import re
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import cache
+from itertools import product
 from pathlib import Path
 
 from docs.tools.definitions import FUNCTIONS, ROOT, Definition, find, lineage, members
@@ -23,6 +25,9 @@ UNEXPORTED = {
     "File": "volgraph.vfs.file",
     "FileSync": "volgraph.sync.file",
     "DirEntry": "volgraph.vfs.dirs",
+    "StrPath": "volgraph.errors",
+    "Redundancy": "volgraph.admin.health",
+    "NextCommand": "volgraph.admin.health",
     "Changes": "volgraph.vfs.watch",
     "ChangesSync": "volgraph.sync.watch",
     "Tasks": "volgraph.graph.runtime.tasks",
@@ -51,6 +56,9 @@ ONLY_MEMBERS = {
     "PathStore": "get put delete list stop",
 }
 """What a subclass uses or overrides. The other members of these classes implement `Translator`."""
+
+OPAQUE_VALUES = dict.fromkeys(("WRITEV", "APPEND", "CREATE"), "Operation")
+"""The constants whose source means nothing to a user, with the types that are shown instead."""
 
 SHOWN_DECORATORS = {"classmethod", "staticmethod", "abstractmethod", "contextmanager", "asynccontextmanager"}
 
@@ -97,6 +105,56 @@ def with_values(module: str, text: str) -> str:
     return re.sub(r"(?<== )_?[A-Z][A-Z_]+\b(?![.(])", value, text)
 
 
+# --- legends ----------------------------------------------------------------------------------------------------------
+
+USED_NAME = re.compile(r'"[^"]*"|(?:\b(?:def|class|type) |^)\w+|(?<![\w.@])([A-Za-z_][\w.]*+)(?![:=])')
+"""The group is a name that a declaration uses. The other branches skip strings and the name that it declares."""
+
+
+@cache
+def headings() -> dict[ast.AST, str]:
+    """Map the definition of each documented object to its name."""
+    return {find(*path.rsplit(".", 1)).node: path.rpartition(".")[2] for path in documented()}
+
+
+def undocumented(text: str, modules: Iterable[str]) -> Iterator[tuple[str, Definition]]:
+    """Yield the names of volgraph in a declaration that no heading defines. `modules` are where it is written."""
+    for dotted, module in product(filter(None, USED_NAME.findall(text)), modules):
+        name, *attributes = dotted.split(".")
+        found = find(module, name)
+        if found and attributes and isinstance(found.node, ast.Module):
+            name, found = f"{name}.{attributes[0]}", find(found.module, attributes[0])
+        if found and headings().get(found.node) != name:
+            yield name, found
+
+
+def definition_of(name: str, found: Definition) -> str:
+    """Return the declaration of an alias or a constant, or the name of a class or function."""
+    if isinstance(found.node, ast.ClassDef):
+        return f"class {name}"
+    if isinstance(found.node, FUNCTIONS):
+        return f"def {name}"
+    targets = getattr(found.node, "targets", ())
+    assert not any(isinstance(each, ast.Tuple) for each in targets), f"give {name} its own assignment"
+    parameters = ", ".join(map(ast.unparse, getattr(found.node, "type_params", ())))
+    return f"{name}{parameters and f'[{parameters}]'} = {ast.unparse(found.node.value).replace("'", '"')}"
+
+
+def legend(text: str, *origins: Definition) -> Iterator[str]:
+    """Yield a list that defines the undocumented names in `text`, and those that their definitions use in turn."""
+    items: dict[str, str] = {}
+    queue = list(undocumented(text, dict.fromkeys(each.module for each in origins)))
+    for name, found in queue:
+        if name not in items:
+            declared = definition_of(name, found)
+            summary = " ".join(found.doc.partition("\n\n")[0].split()).removesuffix(":")  # a list may follow it
+            items[name] = f"- `{declared}`{summary and f': {summary}'}\n"
+            queue += undocumented(declared, [found.module])
+    if items:
+        yield "Where:\n"
+        yield "".join(items.values())
+
+
 # --- functions --------------------------------------------------------------------------------------------------------
 
 
@@ -105,15 +163,15 @@ def signature(function: Definition) -> str:
     return decorators + with_values(function.module, function.header())
 
 
-def blocking_form(member: Definition) -> tuple[str, str] | None:
-    """Return the signature and description of a method that is defined as in `stat = blocking(Volume.stat)`."""
+def blocking_form(member: Definition) -> tuple[str, Definition] | None:
+    """Return the signature and the original of a method that is defined as in `stat = blocking(Volume.stat)`."""
     found = re.fullmatch(r"\w+ = \w+\(([A-Z]\w+)\.(\w+)\)", ast.unparse(member.node))
     if found is None:
         return None
     owner, name = found.groups()
-    text = signature(members(*lineage(find(member.module, owner)))[name])
-    text = re.sub(r"\b(?:async ?|Async)(?=def|context|Iterator|Generator|ContextManager)", "", text)
-    return text, f"Like {link(f'{owner}.{name}', f'{owner}.{name}')}."
+    original = members(*lineage(find(member.module, owner)))[name]
+    text = re.sub(r"\b(?:async ?|Async)(?=def|context|Iterator|Generator|ContextManager)", "", signature(original))
+    return text, original._replace(doc=f"Like {link(f'{owner}.{name}', f'{owner}.{name}')}.")
 
 
 # --- classes ----------------------------------------------------------------------------------------------------------
@@ -207,10 +265,12 @@ def attribute_item(name: str, member: Definition) -> str:
 def class_entry(heading: str, cls: Definition) -> Iterator[str]:
     owner = cls.node.name
     in_signature: dict[str, Definition] = {}
+    declared: list[str] = []
     if heading in NOT_CONSTRUCTED:
         yield from paragraphs(cls.doc)
     else:
         in_signature = init_fields(cls)
+        declared.append(constructor(cls))
         yield code(constructor(cls))
         yield from paragraphs(cls.doc)
         if init := members(cls).get("__init__"):
@@ -220,21 +280,24 @@ def class_entry(heading: str, cls: Definition) -> Iterator[str]:
     attributes, methods = [], {}
     for name, member in public_members(heading, cls).items():
         if isinstance(member.node, FUNCTIONS) and not {"property", "cached_property"} & {*member.decorators()}:
-            methods[name] = signature(member), member.doc
+            methods[name] = signature(member), member
         elif form := blocking_form(member):
             methods[name] = form
         elif member.doc or name not in in_signature:
             attributes.append(attribute_item(name, member))
+            declared.append(declaration(name, member).removeprefix(name))
     if attributes:
         yield "**Attributes**\n"
         yield "".join(attributes).rstrip() + "\n"
+    yield from legend(" ".join(["", *declared]), *reversed(lineage(cls)))
     if len(methods) >= INDEXED_MIN:
         links = ", ".join(link(name, f"{owner}.{name}") for name in sorted(methods))
         yield textwrap.fill(f"**Methods:** {links}.", WIDTH, break_long_words=False) + "\n"
-    for name, (text, doc) in methods.items():
+    for name, (text, method) in methods.items():
         yield f"#### `{owner}.{name}`\n"
         yield code(text)
-        yield from paragraphs(doc)
+        yield from paragraphs(method.doc)
+        yield from legend(text, method)
 
 
 def translator_entry(cls: Definition) -> Iterator[str]:
@@ -242,6 +305,7 @@ def translator_entry(cls: Definition) -> Iterator[str]:
     page = "-".join(cls.module.split(".")[2:4]).replace("_", "-")
     yield code(constructor(cls))
     yield f"{cls.doc.partition('\n')[0]}\n[Options and details](../translators/{page}.md).\n"
+    yield from legend(constructor(cls), *reversed(lineage(cls)))
 
 
 # --- pages ------------------------------------------------------------------------------------------------------------
@@ -257,11 +321,17 @@ def entry(heading: str) -> Iterator[str]:
     elif isinstance(found.node, ast.ClassDef):
         yield from class_entry(heading, found)
     else:
+        text = ""
         if isinstance(found.node, FUNCTIONS):
-            yield code(signature(found))
+            text = signature(found)
+        elif name in OPAQUE_VALUES:
+            text = f"{name}: {OPAQUE_VALUES[name]}"
         elif not isinstance(found.node, ast.Module):
-            yield code(found.text(found.node).removesuffix(" = {}"))  # a table that is filled on import
+            text = found.text(found.node).removesuffix(" = {}")  # a table that is filled on import
+        if text:
+            yield code(text)
         yield from paragraphs(found.doc)
+        yield from legend(text, found)
 
 
 def pages() -> dict[Path, str]:

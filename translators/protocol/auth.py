@@ -307,8 +307,10 @@ def _encoded(password: str) -> bytes:
 # --- TLS --------------------------------------------------------------------------------------------------------------
 # Both client and server present a certificate.
 
-OWN_CERT, PRIVATE_KEY, CA_LIST = (f"/etc/ssl/glusterfs.{kind}" for kind in ("pem", "key", "ca"))
-"""The default paths that GlusterFS uses."""
+# The default paths are those that GlusterFS uses.
+OWN_CERT = "/etc/ssl/glusterfs.pem"
+PRIVATE_KEY = "/etc/ssl/glusterfs.key"
+CA_LIST = "/etc/ssl/glusterfs.ca"
 UNUSED = (
     *(f"transport.socket.ssl-{name}" for name in ("dh-param", "ec-curve")),
     *(f"transport.socket.{name}" for name in ("keepalive*", "lowlat", "nodelay", "own-thread", "read-fail-log")),

@@ -93,6 +93,8 @@ def first_error(error: BaseException) -> BaseException:
 
 
 class Drawable(Protocol):
+    """A diagram, whose `svg()` returns its text."""
+
     def svg(self) -> str: ...
 
 
@@ -252,6 +254,7 @@ def own_paths(without: Iterable[str]) -> frozenset[str]:
 
 
 def memory_brick() -> Translator:
+    """Return an empty `Memory` brick."""
     return Memory("brick")
 
 

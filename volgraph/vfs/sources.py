@@ -13,10 +13,14 @@ from .file import IO_BYTES_MAX, octets
 
 
 class Readable(Protocol):
+    """An object whose `read(size)` returns bytes, such as a binary file."""
+
     def read(self, size: int, /) -> Buffer: ...
 
 
 class AsyncReadable(Protocol):
+    """An object whose `await read(size)` returns bytes."""
+
     def read(self, size: int, /) -> Awaitable[Buffer]: ...
 
 

@@ -139,6 +139,29 @@ def test_printed_signatures_match_the_running_code() -> None:
     assert compared > 500
 
 
+FOREIGN_MODULES = "abc builtins collections collections.abc contextlib enum hypothesis.strategies pathlib types typing"
+
+
+def test_every_name_in_a_signature_has_a_heading_or_is_in_a_legend() -> None:
+    """This reads only the pages, so it also notices a name that the generator cannot resolve."""
+    foreign = {name for module in FOREIGN_MODULES.split() for name in dir(import_module(module))}
+    known, undefined, in_legends = {*foreign, *documented(), "Template"}, set(), set()
+    for page in api.PAGES.iterdir():
+        for part in re.split(r"(?m)^#+ ", page.read_text("utf-8")):
+            body, _, legend = part.partition("\nWhere:\n")
+            declarations = re.findall(r"(?ms)^```python\n(.*?)\n```", body)
+            declarations += re.findall(r"(?m)^- `\w+(: [^`]*)`", body)
+            declarations += re.findall(r"(?m)^- `\S+ (= [^`]*)`", legend)
+            used = set(re.findall(r"(?<![\w.])_?[A-Z]\w+", re.sub(r'"[^"]*"', "", " ".join(declarations))))
+            # A class or a function needs a description, and anything else a value.
+            defined = set(re.findall(r"(?m)^- `(?:(?:class|def) (?=\S+`: )|(?=\S+ = ))(\w+)", legend))
+            undefined |= {(part.partition("\n")[0], name) for name in used - known - defined}
+            in_legends |= defined
+
+    assert undefined == set()
+    assert {"AsyncSource", "HealSteps", "Readable"} <= in_legends
+
+
 @pytest.mark.parametrize("cls", [Volume, VolumeSync, File, FileSync], ids=lambda cls: cls.__name__)
 def test_every_method_of_volumes_and_files_is_listed(cls: type) -> None:
     ours = {name for base in cls.__mro__ if base.__module__.startswith("volgraph.") for name in vars(base)}

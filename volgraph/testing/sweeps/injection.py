@@ -56,6 +56,8 @@ class Phase(Enum):
 
 
 class FateKind(Enum):
+    """What happens to one fop. Each kind has a constant or a function that gives its `Fate`."""
+
     OK = "ok"
     REQUEST_LOST = "request lost"
     REPLY_LOST = "reply lost"
