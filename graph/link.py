@@ -129,8 +129,8 @@ def check(graph: Graph) -> None:
 # --- linking ----------------------------------------------------------------------------------------------------------
 
 OWN_TYPE = (
-    "for your own type, pass --plugin MODULE:CLASS, or types={TYPE: CLASS} in Python; pandas needs an entry point, as"
-    " created by `volgraph new`"
+    "for a plugin's type, install its package in this Python environment, or pass --plugin MODULE:CLASS"
+    " (in Python, types={TYPE: CLASS})"
 )
 
 

@@ -17,6 +17,7 @@ from ..admin import Healable
 from ..graph import children_first
 from ..plugins.class_checks import warn_of_ignored_hook
 from ..status import SPEC, Code, Problem, Remedy
+from ..status.text import prose_list
 from ..translator import Translator, implementation_of
 
 # --- declarations -----------------------------------------------------------------------------------------------------
@@ -191,8 +192,8 @@ def _broken_assumptions(position: _Position) -> Problem | None:
     if not breakers:
         return None
     broken = {assumption for each in breakers for assumption in each.placement.breaks & placement.assumes}
-    needs = " and ".join(_NEEDS[each] for each in Assumption if each in broken)
-    above = " and ".join(each.name for each in breakers)
+    needs = prose_list(_NEEDS[each] for each in Assumption if each in broken)
+    above = prose_list(each.name for each in breakers)
     remedy = _move(position, breakers[0], above) if placement.movable else _new_volume(f"{name} above {above}")
     return Problem(Code.MISPLACED, name, f"{position.title} {needs}, but is below {above}", (remedy,))
 

@@ -40,7 +40,7 @@ from . import diagnosis
 from .diagnosis import checked
 from .problems import FLAGS, STALE_READS, Code, Impact, Problem, Remedy
 from .text import advice, counted, missed, one_line
-from .tree import NodeStatus, node_from_json
+from .tree import NodeStatus, exclusion, node_from_json
 
 log = get_logger("status")
 
@@ -328,7 +328,7 @@ def with_problems(node: NodeStatus, problems: Iterable[Problem]) -> NodeStatus:
     health = [str(each.code) if each.code in FLAGS else one_line(each.message, each.remedies) for each in warnings]
     if node.is_mirror:
         health += [
-            f"{each.name} quarantined: {each.kept_out}" for each in node.children if each.is_up and each.kept_out
+            f"{each.name} {exclusion(each)}: {each.kept_out}" for each in node.children if each.is_up and each.kept_out
         ]
     blocking = [*node.problems_of(Impact.OFFLINE), *(each for each in warnings if each.code == Code.READ_ONLY)]
     return attrs.evolve(

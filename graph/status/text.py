@@ -30,6 +30,12 @@ def counted(count: int, noun: str) -> str:
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
+def prose_list(words: Iterable[str], conjunction: str = "and") -> str:
+    """Join words as in a sentence: `a`, `a and b`, `a, b and c`."""
+    *others, last = [*words] or [""]
+    return f"{', '.join(others)} {conjunction} {last}" if others else last
+
+
 def missed(count: int) -> str:
     """Return the entry in `NodeStatus.health` for a stale replica, or "" if `count` is 0."""
     return f"misses {count}" if count else ""

@@ -20,7 +20,7 @@ from volgraph.graph.admin import Healable, find_all
 from volgraph.graph.graph import written_nodes
 from volgraph.graph.logs import best_effort, get_logger, log_ignored
 from volgraph.graph.status import Remedy
-from volgraph.graph.status.text import counted, with_remedies
+from volgraph.graph.status.text import counted, prose_list, with_remedies
 from volgraph.translators.storage.strict.mode import ModeUser
 from volgraph.volspec.spec import YAML_SUFFIXES
 lazy from volgraph.translators.cluster.distribute import link_file_target
@@ -270,7 +270,7 @@ async def _require_copy(args: argparse.Namespace, source: VolumePath | str, targ
             "read a replica behind a server on that machine, with the server's spec",
         )
     if passed := _readers_above(stored, args.copy):
-        how = f"warning: {args.copy} is read as stored, bypassing {' and '.join(passed)} above it"
+        how = f"warning: {args.copy} is read as stored, bypassing {prose_list(passed)} above it"
         report(how)
     return mirrors_above(graph, args.copy) + mirrors_above(stored, args.copy)
 

@@ -22,7 +22,7 @@ from volgraph.graph.healing import Conflict, HealCode, HealItem, HealProgress, H
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, one_line
 from volgraph.graph.status.diagnosis import remedies_in
 from volgraph.graph.status.text import counted, duration, hint, hints
-from volgraph.graph.status.tree import NodeStatus, nodes_of
+from volgraph.graph.status.tree import NodeStatus, exclusion, nodes_of
 from volgraph.graph.types import NAME_BYTES_MAX
 from volgraph.volspec.problem import printable
 lazy from volgraph.graph.admin import Finding
@@ -78,7 +78,7 @@ def missing_lines(missing: Iterable[tuple[NodeStatus, NodeStatus]], spec: SpecWo
     """Yield a line per offline child, followed by its hints. `missing` has (parent, child) pairs."""
     for parent, child in missing:
         problem = offline(parent, child)
-        yield printable(f"{'away':11}  {spec.fill(problem.message)}")
+        yield printable(f"{'offline':11}  {spec.fill(problem.message)}")
         yield from hint_lines(problem.remedies, spec)
 
 
@@ -86,7 +86,7 @@ def quarantine_lines(nodes: Iterable[NodeStatus], spec: SpecWords) -> Iterator[s
     """Yield a line per quarantined child, followed by its hints."""
     for node in nodes:
         problems = node.problems_of(Impact.QUARANTINED)
-        yield printable(f"{'quarantined':11}  {node.name}: {spec.fill(problems[0].message)}")
+        yield printable(f"{exclusion(node):11}  {node.name}: {spec.fill(problems[0].message)}")
         yield from hint_lines(remedies_in(problems), spec)
 
 

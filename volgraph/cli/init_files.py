@@ -16,7 +16,7 @@ from shutil import rmtree
 
 from volgraph.graph.runtime.local_files import privacy_warning
 from volgraph.graph.status import Remedy, refusal
-from volgraph.graph.status.text import sh_quoted
+from volgraph.graph.status.text import prose_list, sh_quoted
 from volgraph.text import quoted
 from volgraph.volspec.durability import sync_file
 from volgraph.volspec.problem import printable
@@ -89,7 +89,7 @@ def create_files(files: Sequence[SpecFile], directories: Mapping[str, Mapping[st
 def print_written(files: Sequence[SpecFile]) -> None:
     for file in files:
         paths = [file.path, tls_path(file)] if file.tls_directory else [file.path]
-        print(printable(f"wrote {' and '.join(paths)}"), flush=True)
+        print(printable(f"wrote {prose_list(paths)}"), flush=True)
         if file.has_password and (warning := privacy_warning(file.path)):
             report(f"warning: {warning}")
 

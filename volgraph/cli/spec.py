@@ -103,8 +103,9 @@ async def check(args: argparse.Namespace) -> int:
         others = [other for other in graphs.values() if other is not graph]
         for warning in nesting_warnings(graph, others, spec):
             print(f"{spec}: warning: {warning}", file=sys.stderr)
-        if spec in stored and (outlives := tolerance(graph, others, stored[spec])):
-            print(f"{spec}: {outlives}")
+        if spec in stored:
+            for line in tolerance(graph, others, stored[spec]):
+                print(f"{spec}: {line}")
     return status
 
 

@@ -2,7 +2,7 @@
 
 A stack outlives a failure if all its files stay available. The parts that can fail are its local bricks, its servers,
 and its sites. A server is a host, or a port of a loopback address. A site is an inner mirror, or a server together with
-the servers behind it. Whatever the specs do not show is stated as a condition.
+the servers behind it. Whatever the specs do not show is stated as an assumption.
 """
 
 import re
@@ -27,29 +27,35 @@ CASES_MAX = 2000
 """The most combinations of failures that are tried for one claim. Beyond that, the weaker claim stands."""
 NAMED_MAX = 3
 
+SERVED_BRICKS = "each server exports a brick, not a mirror or a pool; to check that, give check the servers' specs too"
+STANDBY_BRICKS = "a server and its standbys each export a brick, not a mirror or a pool"
+NEW_BRICKS = "the servers' bricks are new or converted, as they are after init; status warns if they are not"
+
 type Stored = Mapping[Afr, Obstacle | None]
 """For each mirror whose bricks are known: why they overrule its spec, or None if they do not."""
 
 
-def tolerance(graph: Graph, others: Collection[Graph], stored: Stored) -> str:
-    """Return a predicate such as `outlives any one server, and no site`, or "" if the stack has no known mirror.
+def tolerance(graph: Graph, others: Collection[Graph], stored: Stored) -> list[str]:
+    """Return a predicate such as `outlives any one server, and no site`, and then a sentence for each assumption.
 
-    `others` may include the specs of its servers.
+    Return nothing if the stack has no known mirror. `others` may include the specs of its servers.
     """
     if depth_of(graph.nodes) > DEPTH_MAX:
-        return ""
+        return []
     model = _Model(stored)
     top = model.part_of(graph.top, _Place.of(graph, others))
     if not model.has_mirror or model.has_unknown_mirror:
-        return ""
+        return []
     noun = " or ".join(sorted({unit.kind for unit in top.units}))
     text = f"outlives {_claim(top, noun, {unit: {unit} for unit in top.units})}"
     if top.sites:
         sites = _claim(top, "site", top.sites)
         text += f", {'or' if text.startswith('outlives any') and sites.startswith('any') else 'and'} {sites}"
-    if model.conditions:
-        text += f", if {' and '.join(model.conditions)}"
-    return text + ", but reads may then be stale" * (model.may_be_stale and "any" in text.split())
+    if model.needs_third_host:
+        text += ", if its ticket is on a third host"
+    if model.may_be_stale and "any" in text.split():
+        text += ", but reads may then be stale"
+    return [text, *(f"this assumes that {each}" for each in model.assumptions)]
 
 
 class _Unit(NamedTuple):
@@ -133,7 +139,8 @@ class _Model:
     has_mirror: bool = False
     has_unknown_mirror: bool = False
     may_be_stale: bool = False
-    conditions: dict[str, None] = field(factory=dict)
+    needs_third_host: bool = False
+    assumptions: dict[str, None] = field(factory=dict)
 
     def part_of(self, node: Translator, place: _Place, is_replica: bool = False) -> _Part:
         if (mirror := with_modes([node]).get(node)) and len(node.children) > 1:
@@ -150,7 +157,7 @@ class _Model:
     def _client(self, node: Translator, remote: Remote, place: _Place, is_replica: bool) -> _Part:
         server = place.server_at(remote.server)
         if remote.standbys or node not in place.exports:
-            self.conditions["its servers export bricks"] = None
+            self.assumptions[STANDBY_BRICKS if remote.standbys else SERVED_BRICKS] = None
             return _any_of([server, *map(place.server_at, remote.standbys)])
         (unit,) = server.units
         behind = [
@@ -167,14 +174,14 @@ class _Model:
         forecast = Forecast.of(afr, self._stored.get(afr) or served_obstacle(afr, place.exports), served, is_replica)
         stored_quorum_differs = forecast.mode.has_tiebreaker or bool(sites_of(afr))  # rules P9 and M9
         if forecast.mode.may_fall_back and stored_quorum_differs and afr not in self._stored:
-            self.conditions["its bricks are new or converted"] = None
+            self.assumptions[NEW_BRICKS] = None
         self.has_mirror = True
         self.may_be_stale |= forecast.may_read_stale
 
         parts = {child: self.part_of(child, place, is_replica=True) for child in forecast.replicas}
         replicas = [*parts.values()]
         if forecast.mode.has_tiebreaker and place.server is None and _are_on_two_hosts(replicas):
-            self.conditions["its ticket is on a third host"] = None
+            self.needs_third_host = True
         part = _Part.of([_Part.of(replicas, forecast.quorum), _any_of(replicas[: forecast.with_data])])
         if sites := with_modes(written_children(afr)):
             part.sites = {_Unit(site.name, "site"): _units_of(site, parts) for site in sites}

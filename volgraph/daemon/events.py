@@ -40,7 +40,7 @@ from volgraph.graph.admin import SelfHealing
 from volgraph.graph.healing import Conflict, HealItem, HealReport
 from volgraph.graph.host import IS_WINDOWS, fsdecode
 from volgraph.graph.logs import best_effort, get_logger, visible
-from volgraph.graph.status import SPEC, Problem, Remedy, SpecWords, hint, one_line
+from volgraph.graph.status import SPEC, Code, Problem, Remedy, SpecWords, hint, one_line
 from volgraph.graph.status.text import counted
 from volgraph.graph.walk import WalkBudget, fill_heal_paths
 
@@ -84,9 +84,10 @@ def log_quarantine(mirror: str, problem: Problem, spec: SpecWords, host: str = "
     remedies = [attrs.evolve(remedy, host=remedy.host or host) for remedy in problem.remedies]
     # The event names the decision, such as `accept SPEC b`, and not a plain `heal` or `status` that precedes it.
     commands = sorted((each.argv for each in remedies if each.argv), key=lambda argv: problem.node not in argv)
+    verb = "does not use" if problem.code == Code.WAITING_FOR_PEER else "has quarantined"
     log_event(
         logging.WARNING,
-        one_line(f"{mirror} has quarantined {problem.node}: {problem.message}", remedies, spec),
+        one_line(f"{mirror} {verb} {problem.node}: {problem.message}", remedies, spec),
         "kept-out",
         mirror=mirror,
         copy=problem.node,

@@ -21,6 +21,7 @@ import anyio
 import attrs
 
 from volgraph.graph import Graph
+from volgraph.graph.status.text import counted
 from volgraph.restart import rebuilt
 from volgraph.volume import Volume
 
@@ -484,7 +485,8 @@ class MirrorStats:
     """Maps each invariant that does not apply to the whole stack to the reason."""
 
     def __str__(self) -> str:
-        counts = f"{self.scenarios} scenarios passed, with {self.outages} outages and {self.changes} changes"
+        events = f"{counted(self.outages, 'outage')} and {counted(self.changes, 'change')}"
+        counts = f"{counted(self.scenarios, 'scenario')} passed, with {events}"
         return with_left_out(counts, self.left_out)
 
 

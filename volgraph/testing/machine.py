@@ -30,6 +30,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 from volgraph.graph import FOPS, Call, Fd, ReplyFuture, Translator, host
 from volgraph.graph.graph import intercept
 from volgraph.graph.plugins.class_checks import signature_of
+from volgraph.graph.status.text import counted
 from volgraph.opening import graph_of
 from volgraph.translators.storage.memory import Memory, MemoryStore
 from volgraph.volume import Volume
@@ -598,7 +599,8 @@ class StackStats:
     """Maps each invariant that does not apply to the whole stack to the reason."""
 
     def __str__(self) -> str:
-        counts = f"{self.examples} runs passed, with {self.steps} steps and {self.acknowledged} acknowledged operations"
+        work = f"{counted(self.steps, 'step')} and {counted(self.acknowledged, 'acknowledged operation')}"
+        counts = f"{counted(self.examples, 'run')} passed, with {work}"
         return with_left_out(counts, self.left_out)
 
 

@@ -1,6 +1,7 @@
 """`volgraph check` says which failures a stack outlives, and when a mirror has weaker rules than a new one."""
 
 import os
+import re
 from pathlib import Path
 
 import pytest
@@ -8,6 +9,7 @@ import pytest
 import volgraph
 from tests.support.commands import command
 from tests.support.init import fill, snapshot, succeeds
+from volgraph.cli.tolerance import NEW_BRICKS, SERVED_BRICKS
 from volgraph.translators import Afr, Client, Memory, Posix, Server, Trash, Unify
 
 STALE = ", but reads may then be stale"
@@ -42,8 +44,9 @@ def outlives(top, *servers):
 
 
 def claim_of(spec, *others):
-    found = [line for line in succeeds("check", spec, *others).splitlines() if line.startswith(f"{spec}: outlives ")]
-    return "".join(line.partition(" outlives ")[2] for line in found)
+    """Return what the stack outlives, and then each assumption on its own line."""
+    output = succeeds("check", spec, *others)
+    return "\n".join(re.findall(rf"(?m)^{re.escape(spec)}: (?:outlives|this assumes that) (.*)", output))
 
 
 # --- failures ---------------------------------------------------------------------------------------------------------
@@ -79,14 +82,14 @@ def test_claim_follows_from_the_quorums(top, claim):
 
 
 def test_claim_about_servers_is_conditional_without_their_specs():
-    assert outlives(Afr("m", [*map(client, "abc")])) == "any one server, if its servers export bricks"
+    assert outlives(Afr("m", [*map(client, "abc")])) == f"any one server\n{SERVED_BRICKS}"
     assert outlives(Afr("m", [*map(client, "abc")]), *map(Memory, "abc")) == "any one server"
     assert outlives(client("a")) == ""
 
 
 def test_pair_over_servers_fails_over_under_conditions():
     claim = outlives(Afr("m", [*map(client, "ab")]), *map(Memory, "ab"))
-    assert claim == "any one server, if its bricks are new or converted and its ticket is on a third host"
+    assert claim == f"any one server, if its ticket is on a third host\n{NEW_BRICKS}"
     claim = outlives(Afr.recommended("m", [Posix("a", directory="a"), client("b")]), Memory("b"))
     assert claim == "any one brick or server"
 
@@ -98,18 +101,18 @@ def test_pair_needs_both_servers_if_one_exports_no_brick():
 
 def test_servers_of_one_host_fail_together():
     top = Afr("m", [client("a"), Client("b", remote_host="a:24008", remote_subvolume="b"), Memory("c")])
-    assert outlives(top).startswith("any one brick or server except a,")
+    assert outlives(top) == f"any one brick or server except a\n{SERVED_BRICKS}"
 
 
 def test_served_sites_may_have_been_stored_as_a_tree():
     top = Afr("m", [Afr(site, [*map(client, site)]) for site in ("ab", "cd")])
-    assert outlives(top, *map(Memory, "abcd")) == "any one server, and no site, if its bricks are new or converted"
+    assert outlives(top, *map(Memory, "abcd")) == f"any one server, and no site\n{NEW_BRICKS}"
 
 
 def test_pair_of_served_mirrors_needs_its_first_site():
     sites = [Afr(name, [Memory(f"{name}1"), client(f"{name}2")]) for name in "ab"]
     claim = outlives(Afr("m", [*map(client, "ab")]), *sites, Memory("a2"), Memory("b2"))
-    assert claim == "any one server except a, or any one site except a, if its bricks are new or converted"
+    assert claim == f"any one server except a, or any one site except a\n{NEW_BRICKS}"
 
 
 def test_offsite_copy_is_not_needed():

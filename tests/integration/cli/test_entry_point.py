@@ -58,7 +58,7 @@ def test_uninstalled_plugin_type_error_has_location_and_hints(tmp_path: Path) ->
     assert refused.returncode == 1
     assert f"{spec}:7:8: unknown type 'features/meter'" in refused.stderr
     assert "did you mean" not in refused.stderr
-    for hint in ("--plugin MODULE:CLASS", "types={TYPE: CLASS}", "entry point"):
+    for hint in ("--plugin MODULE:CLASS", "types={TYPE: CLASS}", "install its package"):
         assert hint in refused.stderr
 
 

@@ -545,7 +545,7 @@ def test_heal_reports_offline_children(run: Runner, tmp_path: Path, kind: str, s
 
     healed = run("heal", "v.vol")
     assert healed[0] == status
-    assert re.search(f"^away .*two .*{re.escape(str(tmp_path / 'two'))}", healed[1], re.MULTILINE)
+    assert re.search(f"^offline .*two .*{re.escape(str(tmp_path / 'two'))}", healed[1], re.MULTILINE)
     assert json.loads(run("heal", "--format", "json", "v.vol")[1])["away"].keys() == {"two"}
 
 

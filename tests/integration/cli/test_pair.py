@@ -385,6 +385,9 @@ def test_stale_replica_waits_for_its_peer(strict):
     with offline("a"):
         for argv in ("cat", f"{SPEC}:/f"), ("accept", SPEC, "b"), ("forget", SPEC, "a"):
             assert "bring a back online" in fails(*argv)
+        status = fails("status", SPEC)
+    assert "b (storage/posix) up, waiting" in status
+    assert "quarantined" not in status
     assert get() == "new"
 
 

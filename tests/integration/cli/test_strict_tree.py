@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shutil
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -15,6 +16,10 @@ from tests.support.docs import FENCE, section
 from tests.support.init import FILES, files_in, fill, refused, remote, serving, strict_mirrors, succeeds
 from tests.support.reloading import COMMAND, Writer, apply_diff, edit, service
 from tests.support.waiting import wait_until
+from volgraph.cli.common import path_or_root
+from volgraph.cli.heal import HealJob, HealOutcome
+from volgraph.graph import ROOT_GFID
+from volgraph.graph.status import SpecWords
 from volgraph.translators import Afr, Memory, Server
 
 LEAVES = "east1", "east2", "west1", "west2", "north1", "north2"
@@ -85,6 +90,50 @@ def test_deployment_has_the_same_sites():
 def test_unusable_arguments_are_refused(words):
     flag, *members = words.split()
     refused("--tree", flag, "m.vol", *members, status=2)
+
+
+# --- lost sites -------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_formatted", [False, True])
+def test_accept_reports_a_complete_replica_while_the_rest_of_its_site_is_blank(is_formatted):
+    fill("east1")
+    succeeds("init", "--tree", "m.vol", *LEAVES)
+    for leaf in "north1", "north2":
+        shutil.rmtree(leaf)
+        os.mkdir(leaf)
+    if is_formatted:
+        succeeds("init", "--new-disk", "m.vol", "north1", "north2")
+
+    first = command("accept", "m.vol", "north1")
+    assert (first.returncode, files_in("north1")) == (1, FILES)
+    assert first.stdout.endswith("north1 is complete and in use; the exit status is 1 because north2 is not\n")
+
+    assert "exit status" not in succeeds("accept", "m.vol", "north2")
+    assert files_in("north2") == FILES
+
+
+@pytest.mark.parametrize(
+    ("kind", "sources", "is_claimed"),
+    [("pending", "ab", True), ("pending", "b", False), ("failed", "ab", False), ("split_brain", "ab", False)],
+)
+def test_accept_calls_a_replica_complete_only_if_it_is_a_source_of_all_that_is_left(kind, sources, is_claimed):
+    report = volgraph.HealReport(pending=[volgraph.HealItem(ROOT_GFID, ("c",), ("a", "b"))])
+    getattr(report, kind).append(volgraph.HealItem(ROOT_GFID, ("c",), tuple(sources)))
+    with volgraph.open_sync(Afr("m", [*map(Memory, "abc")])) as vol:
+        outcome = HealOutcome(vol.graph, report, [], [], vol.status(), [], [])
+
+    *_, last = outcome.lines(HealJob(path_or_root("m.vol"), accept="a"), SpecWords("m.vol"), 20, False)
+
+    assert last.startswith("a is complete") == is_claimed
+
+
+def test_status_separates_offline_leaves_with_commas():
+    succeeds("init", "--tree", "m.vol", *LEAVES)
+    for leaf in LEAVES[:4]:
+        shutil.rmtree(leaf)
+
+    assert "east1, east2, west1 and west2 are offline" in command("status", "m.vol").stdout
 
 
 # --- real servers -----------------------------------------------------------------------------------------------------

@@ -153,7 +153,7 @@ def test_passing_replay_has_a_timeline_and_counts_the_calls_in_the_block():
     results = [replay(number) for number in range(1, 6)]
     held = [re.search(r"is held before (?:/x: )?(\w+)", each.timeline)[1] for each in results]
     assert held == ["stat", "open", "write", "close", "exit"]
-    assert str(results[0]) == "1 runs passed, with 1 faults; 1 of 7 calls raised an error"
+    assert str(results[0]) == "1 run passed, with 1 fault; 1 of 7 calls raised an error"
 
 
 def test_code_that_only_runs_after_a_kill_is_killed_too():

@@ -165,7 +165,7 @@ def test_case_limit_warns_and_zero_is_rejected(tmp_path):
     short = run_pytest(tmp_path, "--volgraph-examples=1")
 
     assert "1 passed, 1 warning" in short
-    assert "the command line limits this check to 1 cases" in short
+    assert "the command line limits this check to 1 case" in short
     assert "passed" not in run_pytest(tmp_path, "--volgraph-examples=0")
 
 

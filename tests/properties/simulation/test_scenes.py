@@ -212,7 +212,7 @@ def test_mirror_loses_unsynced_entry_only_if_both_disks_lose_power():
 def test_correct_quorum_store_passes_and_reports_fault_counts(scenes):
     stats = check_consistency(store=Quorum, copies=3, examples=scenes)
 
-    assert str(stats).startswith(f"{stats.scenes} scenes: ")
+    assert str(stats).startswith(f"{stats.scenes:,} scenes: ")
     assert stats.scenes > scenes
     assert stats.met["puts acknowledged"] >= scenes
     assert stats.met["losses of power"]

@@ -112,7 +112,7 @@ def test_summary_names_a_plugin_that_turns_off_if_version():
     off, on = (str(check_translator(over(cls), replay=replay)) for cls in (Undeclared, Declared))
 
     assert all(words in off for words in ("Undeclared", "if_version", 'inherited.only("conditional_rename")'))
-    assert on == "contracts: 1 contracts passed"
+    assert on == "contracts: 1 contract passed"
 
 
 def test_lost_capability_is_not_compared_with_a_directory():

@@ -49,7 +49,7 @@ def test_contracts_are_skipped_by_name_with_reason() -> None:
     )
 
     assert summary == (
-        "1 contracts passed\nskipped concurrent_adjacent_writes_are_all_stored: this cipher has one writer"
+        "1 contract passed\nskipped concurrent_adjacent_writes_are_all_stored: this cipher has one writer"
     )
     with pytest.raises(
         ValueError, match="no contract 'concurrent_adjacent_writes'; the nearest is 'concurrent_adjacent_writes_are"

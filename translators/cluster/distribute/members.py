@@ -31,6 +31,7 @@ from volgraph.graph import (
 from volgraph.graph.errors import ABSENT
 from volgraph.graph.logs import get_logger
 from volgraph.graph.runtime.tasks import Tasks
+from volgraph.graph.status.text import prose_list
 from volgraph.translators.common.cluster import DecisionLog
 
 from .layout import LAYOUT_KEY, LINKTO_KEY, FreeSpace, Layout, Range, hash_of, hashed_part, hashes_of, is_complete
@@ -295,7 +296,7 @@ async def lookup_copies(children: Children, call: Call, loc: Loc, answers: Answe
         if all(reply.iatt.gfid == copies.gfid for reply in copies.replies.values()):
             return copies
         answers = {}  # another client may have replaced the directory between two replies
-    names = " and ".join(child.name for child in copies.replies)
+    names = prose_list(child.name for child in copies.replies)
     raise fail(errno.EIO, f"{children.name}: {names} have different directories named {loc.name!r}")
 
 

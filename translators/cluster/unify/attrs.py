@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Iterable, Mapping, Sequence
 
 from volgraph.graph import Acknowledged, Call, Gfid, Iatt, Loc, LookedUp, Outcome, Translator, Xdata, fail, fan_out
 from volgraph.graph.errors import ABSENT, DAMAGED
+from volgraph.graph.status.text import prose_list
 from volgraph.translators.storage.permissions import ACCESS, DEFAULT
 
 from .members import Members
@@ -74,7 +75,7 @@ def only_data_child(gfid: Gfid, outcomes: Sequence[Outcome[LookedUp]]) -> Outcom
     """
     data_children = [outcome for outcome in outcomes if outcome.value is not None and outcome.value.iatt.gfid == gfid]
     if len(data_children) > 1:
-        names = " and ".join(data_child.child.name for data_child in data_children)
+        names = prose_list(data_child.child.name for data_child in data_children)
         raise fail(errno.EIO, f"{gfid.text} is duplicated on {names}")
     if data_children:
         return data_children[0]

@@ -9,6 +9,7 @@ from enum import StrEnum
 from attrs import frozen
 
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, refusal
+from volgraph.graph.status.text import prose_list
 
 
 def run(purpose: str, *words: str, after: str = "", urgent: bool = False) -> Remedy:
@@ -169,7 +170,7 @@ def lost_files(pool: str) -> Problem:
 
 
 def unfinished_adoption(pool: str, disks: Sequence[str]) -> Problem:
-    where = " and ".join(disks) or "its disks"
+    where = prose_list(disks) or "its disks"
     message = f"{pool} may not show all files on {where}: their adoption is unfinished"
     remedies = Remedy.run("to list them", "heal", "--info"), Remedy.run("to add them to the pool", "adopt")
     return Problem(Code.ADOPTION_UNFINISHED, pool, message, remedies)

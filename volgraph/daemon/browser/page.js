@@ -57,7 +57,8 @@ function levels(top) {
 }
 
 function lines(node, slow) {
-  const flags = [...(node.kept_out ? ["quarantined"] : []), ...(slow ? ["slow"] : []), ...node.health];
+  const exclusion = node.problems.some((each) => each.code === "waiting-for-peer") ? "waiting" : "quarantined";
+  const flags = [...(node.kept_out ? [exclusion] : []), ...(slow ? ["slow"] : []), ...node.health];
   const state = node.reason ? `${node.state}: ${node.reason}` : [node.state, ...flags].join(", ");
   const facts = [];
   if (node.progress) facts.push(`healing ${node.progress.done} of ${node.progress.total}`);

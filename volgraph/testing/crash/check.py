@@ -26,6 +26,7 @@ from typing import Any, Literal
 import attrs
 
 from volgraph.graph import host
+from volgraph.graph.status.text import counted
 
 from .. import _options
 from .._common import CheckFailed, replay_call
@@ -123,8 +124,9 @@ class CrashStats:
     def __str__(self) -> str:
         hint = "; raise `examples` to try the remaining cases" if self.cut_short else ""
         return (
-            f"{self.calls} calls, {self.promises} promises: kept in {self.losses} states after a power loss,"
-            f" and in {self.failures} runs in which a call failed or the disk was full{hint}"
+            f"{counted(self.calls, 'call')}, {counted(self.promises, 'promise')}:"
+            f" kept in {counted(self.losses, 'state')} after a power loss,"
+            f" and in {counted(self.failures, 'run')} in which a call failed or the disk was full{hint}"
         )
 
 
@@ -194,7 +196,7 @@ def check_crash_safety(
                 return trial.again(search.replay)
             stats = trial.all(random.Random(search.seed))
             if search.examples < examples and stats.cut_short:
-                warnings.warn(f"the command line limits this check to {search.examples} cases", stacklevel=2)
+                warnings.warn(f"the command line limits this check to {counted(search.examples, 'case')}", stacklevel=2)
             return stats
     finally:
         _only_one.release()

@@ -13,6 +13,8 @@ from typing import Any
 
 import attrs
 
+from volgraph.graph.status.text import prose_list
+
 from .._common import describe_error, innermost, line_of
 from .calls import Call
 from .images import contents_of_image
@@ -216,7 +218,7 @@ def _advice(run: Run, loss: Loss) -> list[str]:
         if lost or (loss.half and number == loss.calls):
             lines.setdefault(how, []).append(str(number))
             names_are_lost |= any(key[0] == "name" for effect in lost for key in run.log.effects[effect].changes)
-    advice = [f"to keep call {' and '.join(numbers)}: {how}" for how, numbers in lines.items()]
+    advice = [f"to keep call {prose_list(numbers)}: {how}" for how, numbers in lines.items()]
     if loss.page:
         advice.append("the pages of a write reach the disk in any order: only a checksum shows that all are there")
     return [*advice, DIRECTORY_FSYNC] if names_are_lost else advice

@@ -24,6 +24,7 @@ from hypothesis import seed as seeded
 
 from volgraph.graph import Translator, host
 from volgraph.graph.logs import best_effort, get_logger
+from volgraph.graph.status.text import counted
 from volgraph.opening import open as open_volume
 from volgraph.translators.storage.base import RESERVED_IN_ROOT
 from volgraph.vfs.resolver import components
@@ -85,7 +86,8 @@ class Tally:
         return self.steps.total()
 
     def __str__(self) -> str:
-        text = f"{self.total} steps of {len(self.steps)} kinds, {self.done.total()} without an error"
+        steps = f"{counted(self.total, 'step')} of {counted(len(self.steps), 'kind')}"
+        text = f"{steps}, {self.done.total()} without an error"
         text += f"; not supported: {', '.join(sorted(self.refused))}" if self.refused else ""
         return with_left_out(text, self.left_out)
 

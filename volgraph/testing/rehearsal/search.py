@@ -12,6 +12,7 @@ import attrs
 
 from volgraph.errors import StrPath
 from volgraph.graph import Translator, host, status
+from volgraph.graph.status.text import counted
 from volgraph.opening import SCHEME, SPEC_TEXT, YAML
 from volgraph.translators.common.encryption import new_key_file
 from volgraph.volspec import Dialect, Params, Spec, load, parse
@@ -121,7 +122,7 @@ class _Search:
                     self._run(case)
         rows = {name: self._row(name) for name in names if self._cases[name]}
         if skipped := sum(row.planned - row.runs for row in rows.values()):
-            self.not_simulated.append(f"{skipped} runs, for lack of time: raise --seconds")
+            self.not_simulated.append(f"{counted(skipped, 'run')}, for lack of time: raise --seconds")
         return rows
 
     def _run(self, case: Case) -> Run:

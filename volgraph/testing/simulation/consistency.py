@@ -15,6 +15,8 @@ from itertools import count, cycle, product, repeat
 import anyio
 import attrs
 
+from volgraph.graph.status.text import counted
+
 from .. import _options
 from .._common import CheckFailed, describe_error, innermost_error, quiet, replay_call, shrink
 from ..runtime.loop import run
@@ -215,7 +217,7 @@ class ConsistencyStats:
         operations = [f"{does} {self._acknowledged[does]} of {tried[does]}" for does in OPERATIONS if tried[does]]
         faults = [f"{name} {times}" for name, times in sorted(self._struck.items())]
         lines = [
-            f"{self.scenes} scenes: " + ", ".join(f"{times} {what}" for what, times in self.met.items()),
+            f"{counted(self.scenes, 'scene')}: " + ", ".join(f"{times} {what}" for what, times in self.met.items()),
             f"acknowledged: {', '.join(operations) or 'nothing'}",
             f"faults: {', '.join(faults) or 'none'}",
         ]

@@ -25,6 +25,7 @@ from volgraph.graph.healing import HealRequest
 from volgraph.graph.host import errorcode
 from volgraph.graph.linking.placement import placement_of
 from volgraph.graph.logs import best_effort, get_logger, ignoring
+from volgraph.graph.status.text import counted
 from volgraph.translators.base import BlockTransform, saved_tails
 
 from .. import _common, _options
@@ -99,7 +100,8 @@ class SimulationStats:
     """Maps each invariant that does not apply to the whole tree to the reason."""
 
     def __str__(self) -> str:
-        counts = f"{self.runs} runs passed, with {self.acknowledged} operations and {self.faults.total()} faults"
+        work = f"{counted(self.acknowledged, 'operation')} and {counted(self.faults.total(), 'fault')}"
+        counts = f"{counted(self.runs, 'run')} passed, with {work}"
         return with_left_out(counts, self.left_out)
 
 

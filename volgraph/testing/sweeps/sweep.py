@@ -22,6 +22,7 @@ from typing import Protocol
 import attrs
 
 from volgraph.graph import Translator, children_first
+from volgraph.graph.status.text import counted
 from volgraph.translators.cluster.afr import with_modes
 
 from .. import _options
@@ -260,8 +261,9 @@ class SweepReport:
         share = self.refused / max(1, self.schedules)
         drawn = f" of {self.drawn} drawn" if self.drawn else ""
         return (
-            f"{self.operation} on {self.copies} replicas: {self.schedules} schedules{drawn}, "
-            f"{self.acked} acknowledged, {self.refused} failed ({share:.0%}), {self.ends} distinct final states"
+            f"{self.operation} on {self.copies} replicas: {counted(self.schedules, 'schedule')}{drawn}, "
+            f"{self.acked} acknowledged, {self.refused} failed ({share:.0%}), "
+            f"{counted(self.ends, 'distinct final state')}"
         )
 
     def __repr__(self) -> str:
@@ -277,7 +279,9 @@ class SweepReport:
 
     @property
     def summary(self) -> str:
-        violated = ", ".join(f"{name} {count} times" for name, count in sorted(self.broken.items())) or "nothing"
+        violated = (
+            ", ".join(f"{name} {counted(count, 'time')}" for name, count in sorted(self.broken.items())) or "nothing"
+        )
         return f"{self.counts}, {self.seconds:.1f} s, violated: {violated}"
 
     def __str__(self) -> str:

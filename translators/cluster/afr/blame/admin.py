@@ -12,6 +12,7 @@ from volgraph.graph.admin import Remaining
 from volgraph.graph.healing import HealItem, HealReport, HealRequest
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.status import SPEC, Remedy, refusal
+from volgraph.graph.status.text import prose_list
 from volgraph.graph.walk import fill_paths, visit_tree
 
 from ..mirror.heal.attributes import (
@@ -157,7 +158,7 @@ async def require_complete_replica(afr: BlameMirror, leaving: int) -> None:
         if has_conflict or await entry_conflicts(afr, marked):
             resolve = Remedy.run("to see how to resolve it", "heal", "--info")
             raise refusal(errno.EBUSY, f"{name} has a version of a file that is in conflict", resolve)
-        names = " and ".join(map(replicas.name_of, sorted(others)))
+        names = prose_list(map(replicas.name_of, sorted(others)))
         raise refusal(errno.EBUSY, f"{name} is the only complete replica", Remedy.run(f"to complete {names}", "heal"))
 
 

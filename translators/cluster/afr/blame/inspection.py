@@ -29,6 +29,7 @@ from volgraph.graph.features import PathHint
 from volgraph.graph.logs import get_logger, ignoring, log_ignored
 from volgraph.graph.runtime.tasks import checkpoint
 from volgraph.graph.status import Remedy, with_remedies
+from volgraph.graph.status.text import prose_list
 from volgraph.graph.xdata import NAMESAKE, NAMESAKES_KEY
 from volgraph.translators.common.cluster import Remembered, UnreachableFile, fetch_remembered, may_have_served_pool
 from volgraph.translators.storage.changelog import XATTROP_KEY
@@ -99,7 +100,7 @@ async def _reject_if_unread_is_newer(
 ) -> None:
     unread = [child for child, error in unknown.items() if error.errno in DAMAGED or error.errno not in UNAVAILABLE]
     if newer := await may_be_newer(afr, gfid, unread, copies):
-        names, error = " and ".join(map(afr.replicas.name_of, newer)), unknown[newer[0]]
+        names, error = prose_list(map(afr.replicas.name_of, newer)), unknown[newer[0]]
         if error.errno in DAMAGED:
             raise OSError(host.EUCLEAN, f"its newest version is damaged on {names}; repair that disk (fsck)")
         raise OSError(error.errno, f"its newest version may be on {names}, where a lookup fails; check that disk")
@@ -244,7 +245,7 @@ def _recovery_steps(afr: BlameMirror, in_conflict: bool) -> Iterator[Remedy]:
     replicas = afr.replicas
     offline = [name for child, name in enumerate(replicas.names) if child not in replicas.up | replicas.forgotten]
     if offline:
-        yield Remedy(f"bring {' and '.join(offline)} online")
+        yield Remedy(f"bring {prose_list(offline)} online")
     if_lost = f"if {' or '.join(offline)} is lost for good, " if offline else ""
     if in_conflict:
         keep = "to keep the newest version of each file in conflict, and the others as conflict copies"
@@ -259,7 +260,7 @@ def partial_copy_error(afr: BlameMirror, incomplete: Collection[int]) -> OSError
     """Return the error for a file with no complete copy online. It names the replica to bring back."""
     replicas = afr.replicas
     offline = [name for copy, name in enumerate(replicas.names) if copy not in replicas.up and copy not in incomplete]
-    here = " and ".join(map(replicas.name_of, sorted(incomplete)))
+    here = prose_list(map(replicas.name_of, sorted(incomplete)))
     why = f"the copy on {here} is partial" + (
         f"; bring {' or '.join(offline)} online for the whole file" if offline else ""
     )

@@ -25,6 +25,7 @@ from volgraph.graph.healing import Backlog, HealHistory, HealProgress, HealRepor
 from volgraph.graph.logs import best_effort, get_logger
 from volgraph.graph.status import SPEC, Remedy, refusal
 from volgraph.graph.status.diagnosis import diagnose
+from volgraph.graph.status.text import prose_list
 from volgraph.graph.transparency import outermost
 
 from .assembly import Assembly
@@ -300,7 +301,7 @@ async def _require_no_older_replicas(afr: Assembly, name: str) -> None:
     if older:
         raise refusal(
             errno.ENODATA,
-            f"{name} is not accepted: {' and '.join(older)} would lack changes that only the former disk of {name} has",
+            f"{name} is not accepted: {prose_list(older)} would lack changes that only the former disk of {name} has",
             Remedy("bring that disk back"),
             Remedy.run("only if it is lost for good, or was restored", "accept", name, "--anyway"),
         )

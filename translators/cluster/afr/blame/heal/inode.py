@@ -5,6 +5,7 @@ from contextlib import suppress
 
 from volgraph.graph import Gfid, copies_below
 from volgraph.graph.logs import best_effort, get_logger
+from volgraph.graph.status.text import prose_list
 from volgraph.translators.cluster.afr.mirror.changelog import Kind, clear, only
 from volgraph.translators.cluster.afr.mirror.quorum import contents_of, lacking
 from volgraph.translators.cluster.afr.mirror.replicas import QUICK_BYTES_MAX
@@ -199,7 +200,7 @@ async def forget_moved_out_files(afr: BlameMirror, run: Run, gfids: Iterable[Gfi
                 if lacking(copies):
                     missed.append(copies.keys())
     if missed:
-        where = " and ".join(map(afr.replicas.name_of, sorted(set[int]().union(*missed))))
+        where = prose_list(map(afr.replicas.name_of, sorted(set[int]().union(*missed))))
         what = f"files that were moved out of {where} before they were replicated: {len(missed)}"
         log.warning("%s: %s\nhint: to keep them, copy them into the volume", afr.name, what)
     return left

@@ -22,6 +22,7 @@ from attrs import define
 from volgraph.graph import ROOT_GFID, Fd, Gfid, Loc, Translator
 from volgraph.graph.healing import HealItem, HealReport, NamedPath
 from volgraph.graph.logs import best_effort, get_logger
+from volgraph.graph.status.text import prose_list
 from volgraph.translators.cluster.afr.mirror.changelog import Changelog, Kind, Update
 from volgraph.translators.cluster.afr.mirror.heal.decisions import HealStep
 from volgraph.translators.cluster.afr.mirror.heal.history import configured_rules, has_configured_copies
@@ -291,7 +292,7 @@ async def _remove_all_surplus(
     """Remove surplus copies. `surplus` maps each file to the number of copies to keep."""
     offline = [child.name for number, child in enumerate(afr.children) if number not in afr.replicas.up]
     if surplus and offline:
-        why = f"surplus copies are kept until {' and '.join(offline)} is online"
+        why = f"surplus copies are kept until {prose_list(offline)} is online"
         report.pending.append(HealItem(ROOT_GFID, reason=why, path=NamedPath(b"/")))
         return
     for gfid, number in surplus.items():
@@ -303,6 +304,6 @@ async def _remove_all_surplus(
             (report.pending if isinstance(error, HealDeferred) else report.failed).append(item)
             continue
         if removed:  # otherwise the replicas merely disagreed about the arbiters
-            item.reason = f"copy removed from {' and '.join(map(afr.replicas.name_of, sorted(removed)))}"
+            item.reason = f"copy removed from {prose_list(map(afr.replicas.name_of, sorted(removed)))}"
             report.healed.append(item)
             on_healed(item)

@@ -14,6 +14,7 @@ from volgraph.graph import ROOT_LOC
 from volgraph.graph.healing import HealReport
 from volgraph.graph.logs import get_logger
 from volgraph.graph.status import SPEC, Code, Problem, Remedy, refusal
+from volgraph.graph.status.text import prose_list
 from volgraph.translators.common.cluster import synced
 
 from .. import superblock
@@ -96,7 +97,7 @@ async def require_healed_histories(afr: ReplicaSet) -> None:
 
 
 def _keep_larger(afr: ReplicaSet, other: History) -> list[Remedy]:
-    name, outside = other.names.mirror, " and ".join(other.outside)
+    name, outside = other.names.mirror, prose_list(other.outside)
     return [
         Remedy(f"keep {name}, which also has {outside}: with its spec, heal and then forget {afr.stored_name}"),
         Remedy(f"only if the files of {outside} are lost or not needed, first forget {outside} with that spec"),
@@ -125,7 +126,7 @@ async def _require_dispensable(afr: ReplicaSet, other: History) -> Roots:
     if len(roots) < len(afr.children) or afr.replicas.left_out:
         raise refusal(errno.ENOTCONN, f"{outcome}: all replicas must be online")
     if (current := histories_on(afr, roots).get(name)) and current.outside:
-        fact = f"{outcome}: it also has {' and '.join(current.outside)}, which may have newer files"
+        fact = f"{outcome}: it also has {prose_list(current.outside)}, which may have newer files"
         raise refusal(errno.EBUSY, fact, *_keep_larger(afr, current))
     # Clients register only the names of their replicas. If ours include all of those, any client may be the other's.
     listed = {key for xattrs in roots.values() for key in superblock.decode(name, xattrs).members}

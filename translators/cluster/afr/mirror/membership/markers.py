@@ -8,6 +8,7 @@ from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Entries, Fd, Translator
 from volgraph.graph.graph import sites_of
 from volgraph.graph.helpers import NO_FILES
 from volgraph.graph.status import SPEC, Remedy, refusal
+from volgraph.graph.status.text import prose_list
 from volgraph.translators.storage.changelog import AFR_PREFIX
 from volgraph.translators.storage.strict.mode import BrickKind, Mode, ModeMarker, kind_of
 
@@ -57,7 +58,7 @@ def conflict_with(marker: ModeMarker, name: str, pending: Sequence[str], members
         return Rejection(Reject.RENAMED, error=marker.mirror)
     # A replica that only the spec lists counts as offline, so a majority of the spec is also one of the members.
     omitted = [key.removeprefix(AFR_PREFIX) for key in MemberOrder.of(pending, members).unconfigured]
-    return Rejection(Reject.RESIZED, error=" and ".join(omitted)) if omitted else None
+    return Rejection(Reject.RESIZED, error=prose_list(omitted)) if omitted else None
 
 
 def remedies_for(
