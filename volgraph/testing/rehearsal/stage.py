@@ -256,11 +256,14 @@ def _judge(case: Case, stage: SpecStage, played: Played, slowest: Done) -> Itera
     failed = [read for read in last if not read.acked]
     outdated = wrong([*puts, *(read for read in last if read.acked)], False, played.losses)
     unreadable = [*_unreadable(stage, played)]
-    silent_losses = (each for each in unreadable if each.kind != REFUSED)
-    yield Column.LOST_WRITES, outdated or next(silent_losses, None)
+    yield Column.LOST_WRITES, outdated or _first_silent(unreadable)
     lacks_source = stage.destroyed and unreadable  # the stale copies that remain may blame each other
     if stage.conflicts and not lacks_source:
         yield Column.CONFLICTS, Violation("conflict", "the replicas have conflicting versions of a file", failed)
+
+
+def _first_silent(losses: list[Violation]) -> Violation | None:
+    return next((each for each in losses if each.kind != REFUSED), None)
 
 
 def _refusal(case: Case, played: Played) -> Violation | None:
