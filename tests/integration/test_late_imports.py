@@ -94,7 +94,7 @@ def test_mirror_imports_only_its_protocol_until_everything_is_resolved(tmp_path,
             print_protocols()
     """
 
-    assert python(program, tmp_path) == f"{package}\ndefault strict\n"
+    assert python(program, tmp_path) == f"{package}\nblame strict\n"
 
 
 @pytest.mark.parametrize(

@@ -332,10 +332,10 @@ def test_interrupted_tree_demo_cleans_up(tmp_path: Path) -> None:
 
 BROKEN_INNER_NODES = """
 import sys
-from volgraph import command
+from volgraph.cli.main import main
 from volgraph.cli.demo import tree as demo_tree
 demo_tree.MIRROR = demo_tree.MIRROR.replace("cluster/afr", "cluster/unknown")
-sys.exit(command.main(sys.argv[1:]))
+sys.exit(main(sys.argv[1:]))
 """
 
 
@@ -382,7 +382,7 @@ sys.exit(main(["status", "m.vol"]))
 """
 
 
-@pytest.mark.parametrize("module", ["argparse", "volgraph.cli", "volgraph.graph.types"])
+@pytest.mark.parametrize("module", ["argparse", "volgraph.cli.common", "volgraph.graph.types"])
 def test_sigint_during_imports_exits_130_silently(module: str, tmp_path: Path) -> None:
     program = [sys.executable, "-c", INTERRUPTED_AT_IMPORT, module]
     done = subprocess.run(program, cwd=tmp_path, capture_output=True, text=True)

@@ -9,7 +9,7 @@ import pytest
 PROGRAM = """
 import gc, sys
 import anyio
-from volgraph import command
+from volgraph.cli.main import main
 from volgraph.cli import files, startup as collector
 
 async def report_gc(args, volume, where):
@@ -19,7 +19,7 @@ async def report_gc(args, volume, where):
 files.ls = report_gc
 collector.SHORT_SECONDS = float(sys.argv[1])
 sys.argv = ["volgraph", "ls", "m.vol"]
-sys.exit(command.main())
+sys.exit(main())
 """
 
 
