@@ -26,6 +26,7 @@ NOT_PORTABLE = (
     "volgraph/sharing/",
     "volgraph/testing/crash/",
     "volgraph/testing/model/reference.py",
+    "volspec/durability.py",
 )
 BELOW_HOST = ("volspec/",)
 """Cannot import `graph`. It names only local files, for which `os.fsdecode` and `os.strerror` are right."""

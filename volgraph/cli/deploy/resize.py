@@ -33,7 +33,7 @@ from .replicas import is_remote, mirror_of, replicas_of, with_replicas
 lazy from .authority import Authority
 
 STAGING = ".new"
-LOCK_OUT = Remedy('to end that, finish the steps above, and follow "Lock out a host" in docs/reference/deployments.md')
+LOCK_OUT = Remedy('to end that, finish the steps above, and then follow "Lock out a host" in the manual')
 APPLICATIONS = "Applications that open the spec themselves must reload it too, or restart."
 
 
