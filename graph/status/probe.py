@@ -64,9 +64,14 @@ class Probe:
 
 
 async def query(top: Translator) -> NodeStatus:
-    """Probe a node and everything below it, and return their status."""
+    """Probe a node and everything below it, and return their status.
+
+    A node that comes up meanwhile is unchecked, because the queries may have skipped it.
+    """
     nodes = children_first(top)
-    return status_of(top, await backlogs(nodes), await probe(nodes))
+    offline = [node for node in nodes if node.state is not State.UP]
+    counts, probes = await backlogs(nodes), await probe(nodes)
+    return status_of(top, counts, probes | unprobed(node for node in offline if node.state is State.UP))
 
 
 async def backlogs(nodes: Iterable[Translator]) -> dict[str, Backlog]:
