@@ -13,7 +13,7 @@ def install_hint(package: str) -> str:
     """Return a hint with the command that installs `package` for this interpreter, from any directory.
 
     For a package of one of volgraph's extras, the hint names that too. The command does not: volgraph is not on PyPI,
-    so an installer could fetch somebody else's package.
+    so an installer could fetch an unrelated package.
     """
     python = quoted(sys.executable or "python")
     has_pip = find_spec("pip") is not None  # uv creates environments without it

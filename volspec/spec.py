@@ -91,7 +91,7 @@ class Spec:
                     os.unlink(temporary)
         try:
             sync_directory(os.path.dirname(target))
-        except OSError as error:  # some shared folders cannot sync a directory, and a drop box cannot be opened
+        except OSError as error:  # some file systems cannot sync a directory, and a write-only one cannot be opened
             if error.errno not in (errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EACCES):
                 raise
 

@@ -55,7 +55,7 @@ class Row:
     refused_writes: Finding | None = None
     """The runs in which the only replica with a write was destroyed, and the mirror then refused to serve.
 
-    Unlike `lost_writes`, nobody reads old data until the operator gives the write up.
+    Unlike `lost_writes`, no client reads old data until the operator gives the write up.
     """
 
 
